@@ -1,5 +1,6 @@
-//! Random tests that span several layers. `model` compares the parts of one member with naive models. `cluster`
-//! simulates whole clusters with the same models, and is in this crate because it drives the private turn of the loop.
+//! Randomized tests that span several layers. `model` compares the components of one member with naive reference
+//! models. `cluster` simulates whole clusters and checks them against the same models. These tests are inside the crate
+//! because they use private APIs, such as running a single iteration of the consensus loop.
 
 mod cluster;
 mod coverage;

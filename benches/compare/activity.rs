@@ -10,7 +10,7 @@ use crate::servers::{Cluster, Machine};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Activity {
-    /// Another program that only computes. It shows the effect of a busy core.
+    /// A separate CPU-bound process, which shows how a busy core affects puts.
     CpuBound,
     Range,
     Defragment,
@@ -20,7 +20,7 @@ pub enum Activity {
 impl Activity {
     pub const ALL: [Self; 4] = [Self::CpuBound, Self::Range, Self::Defragment, Self::Compaction];
 
-    /// The name of the activity on a store with `keys` keys.
+    /// Returns the activity's name in the results, for a store with `keys` keys.
     pub fn name(self, keys: u64) -> String {
         match self {
             Self::CpuBound => "a CPU-bound process".to_owned(),
@@ -30,7 +30,8 @@ impl Activity {
         }
     }
 
-    /// Runs the activity once. Repeatable ones continue for a whole measurement, so that a p99 has enough puts.
+    /// Runs the activity and returns its duration. A compaction runs once. The other activities continue for
+    /// `options.seconds`, so that enough puts are measured for a p99.
     ///
     /// # Errors
     /// The server refuses a request.
@@ -55,24 +56,24 @@ impl Activity {
     }
 }
 
-/// Runs CPU-bound programs, as if on a machine of their own.
+/// Runs `count` CPU-bound processes for `seconds`, at idle priority to simulate a separate machine.
 ///
 /// # Errors
-/// A program cannot be started.
+/// A process cannot be started.
 pub async fn run_busy_loops(count: usize, seconds: f64) -> Result<(), String> {
     let _loops = BusyLoops::start(count, Machine::Separate)?;
     tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
     Ok(())
 }
 
-/// Programs that only compute, until this is dropped.
+/// CPU-bound shell processes, which are killed on drop.
 pub struct BusyLoops(Vec<Child>);
 
 impl BusyLoops {
     /// # Errors
-    /// A program cannot be started.
+    /// A process cannot be started.
     pub fn start(count: usize, machine: Machine) -> Result<Self, String> {
-        // They end with this process, even if it is killed.
+        // Each loop exits when the benchmark process is gone, even if the benchmark was killed.
         let script = r#"while kill -0 "$PPID"; do i=0; while [ $i -lt 100000 ]; do i=$((i + 1)); done; done"#;
         let mut loops = Self(Vec::new());
         for _ in 0..count {

@@ -1,5 +1,5 @@
-//! The cost of the continuous backup: CPU per put, the time of a restore, and the delay of a write. The backup is
-//! encrypted, and goes to a folder.
+//! Measures the cost of the continuous backup: CPU per put, restore time, and the delay until a write is backed up. The
+//! backup is encrypted and written to a local directory.
 
 use std::fs;
 use std::process::Command;
@@ -23,10 +23,10 @@ const CLIENTS: u64 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Gets the name, the unit and the value of a row.
+/// A callback that receives the name, unit and value of one result row.
 type AddRow<'a> = dyn FnMut(&str, &str, f64) + 'a;
 
-/// A backup with its key, and room for restores.
+/// A temporary directory that holds a backup, its encryption key and the restored data.
 struct BackupDir<'a> {
     tool: &'a str,
     dir: TempDir,
@@ -56,7 +56,8 @@ pub async fn measure(tool: &str, options: &Options, add: &mut AddRow<'_>) -> Res
     measure_restores(tool, options, add).await
 }
 
-/// The server's CPU seconds per put of 256 random bytes. The load tool repeats one value.
+/// Returns the server's CPU seconds per put of 256 random bytes. The load tool cannot measure this, because it repeats
+/// one value, which compresses well.
 async fn cpu_per_random_put(cluster: &Cluster, options: &Options) -> Result<f64, String> {
     let member = cluster.first()?;
     let (pid, kv) = (member.running_pid()?, KvClient::new(client::channel(&member.endpoint())?));
@@ -76,7 +77,8 @@ async fn cpu_per_random_put(cluster: &Cluster, options: &Options) -> Result<f64,
     Ok((usage::cpu_seconds(pid)? - before) / f64::from(puts))
 }
 
-/// The write comes just after a segment, and its leader dies shortly before the next one.
+/// Returns the seconds until an acknowledged write reaches the backup in the worst case: the write follows just after a
+/// backup segment, and the leader is killed shortly before it writes the next segment.
 async fn backup_delay(tool: &str) -> Result<f64, String> {
     let backup = BackupDir::new(tool)?;
     let mut cluster = backup.start(3).await?;
@@ -94,10 +96,10 @@ async fn backup_delay(tool: &str) -> Result<f64, String> {
     Ok(acknowledged.elapsed().as_secs_f64())
 }
 
-/// The backup has a base with all keys, and one change of each.
+/// Times restores from a full backup of all keys plus one change per key, and compares them with `snapshot restore`.
 async fn measure_restores(tool: &str, options: &Options, add: &mut AddRow<'_>) -> Result<(), String> {
     let backup = BackupDir::new(tool)?;
-    // The backup begins only after the first fill, so that its base has all keys.
+    // Enable the backup only after the first fill, so that the full backup contains all keys.
     let mut cluster = Cluster::start(tool, 1, &[QUOTA]).await?;
     let member = cluster.members.first_mut().ok_or("no member")?;
     let (endpoint, keys) = (member.endpoint(), options.keys.to_string());
@@ -147,12 +149,12 @@ impl<'a> BackupDir<'a> {
         Cluster::start(self.tool, members, &[QUOTA, &target, &key]).await
     }
 
-    /// Returns the standard output.
+    /// Runs `decklog` with `args` in the temporary directory, and returns its standard output.
     fn run(&self, args: &[&str]) -> Result<String, String> {
         output_of(Command::new(self.tool).args(args).current_dir(self.dir.path()))
     }
 
-    /// The seconds that a restore takes.
+    /// Runs a restore command, deletes the restored data, and returns the command's duration in seconds.
     fn time_restore(&self, args: &[&str]) -> Result<f64, String> {
         let started = Instant::now();
         self.run(&[args, &["--data-dir=restored"]].concat())?;

@@ -1,4 +1,4 @@
-//! Compares long work on a host whose cores are busy: how long it takes, and how much it delays puts.
+//! Compares long-running operations on a host whose cores are busy: how long they take, and how much they delay puts.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -18,11 +18,11 @@ const PUTS: [&str; 9] = ["put", "--clients", "100", "--rate", "500", "--keys", "
 const LOOPS_PER_CORE: usize = 2;
 const JOIN_LIMIT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The samples in a round of the two cases that vary most: the snapshot and the login.
+/// The number of samples per round for the two noisiest cases: snapshot and login.
 const NOISY_SAMPLES: usize = 10;
 const ROOT: &str = "root:secret";
 
-/// A server with data, and the figures so far.
+/// One round of measurements on a filled server, and the results collected so far.
 struct Round<'a> {
     cluster: Cluster,
     kind: Kind,
@@ -39,7 +39,7 @@ pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Cas
         for kind in binaries.round_order(round) {
             eprintln!("round {} of {}: {kind:?}", round + 1, options.rounds);
             let cluster = Cluster::start(binaries.of(kind), 1, &[]).await?;
-            // The second time leaves old revisions for the compaction.
+            // The second fill leaves old revisions for the compaction to remove.
             for _ in 0..2 {
                 Load::new(&cluster, &binaries.decklog, &FILL).run()?;
             }
@@ -102,7 +102,7 @@ impl Round<'_> {
         self.during_puts(name, async { work.await.map(|()| 1) }).await
     }
 
-    /// Repeats work for a whole measurement, so that a p99 has enough puts.
+    /// Repeats `work` for `options.seconds`, so that enough puts are measured for a p99.
     async fn repeat(&mut self, name: &str, work: impl AsyncFn() -> Result<(), String>) -> Result<(), String> {
         let seconds = self.options.seconds;
         let repeated = async {
@@ -116,7 +116,8 @@ impl Round<'_> {
         self.during_puts(name, repeated).await
     }
 
-    /// Adds the mean time of some work, and the p99 of the puts meanwhile. `work` returns how often it ran.
+    /// Records the mean duration of an operation, and the p99 latency of concurrent puts. `work` returns how many times
+    /// it ran the operation.
     async fn during_puts(
         &mut self,
         name: &str,
@@ -141,7 +142,7 @@ impl Round<'_> {
     }
 }
 
-/// The client of operators, for one member.
+/// Runs the `etcdctl` binary against one member.
 struct Etcdctl {
     binary: PathBuf,
     endpoint: String,

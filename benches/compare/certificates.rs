@@ -11,7 +11,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::servers;
 
-/// A folder with a CA, and with one certificate that all servers and clients use.
+/// A temporary directory with a CA and one certificate that all servers and clients use.
 pub struct Certificates(TempDir);
 
 impl Certificates {
@@ -32,7 +32,7 @@ impl Certificates {
         self.0.path().join(name).display().to_string()
     }
 
-    /// The flags of the store.
+    /// Returns the flags that make etcd or Decklog serve clients with mTLS.
     pub fn server_flags(&self) -> [String; 4] {
         [
             format!("{}{}", servers::CERT_FILE, self.file("tls.crt")),
@@ -42,7 +42,7 @@ impl Certificates {
         ]
     }
 
-    /// Opens HTTP/2 connections with the client certificate.
+    /// Returns a TLS connector that presents the client certificate and negotiates HTTP/2.
     pub fn connector(&self) -> Result<TlsConnector, Box<dyn Error>> {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.file("ca.crt"))?)?;

@@ -5,7 +5,7 @@ use crate::figures::difference;
 use crate::report::{Case, MEASURES, ratio_text};
 
 const COLOURS: [&str; 4] = ["#2f81c7", "#3fa66a", "#c77b2f", "#8a63c7"];
-/// Room for the longest name.
+/// The width of the left margin, which must fit the longest case name.
 const LEFT: f64 = 420.0;
 const STEP: f64 = 90.0;
 const BAR: f64 = 9.0;
@@ -20,7 +20,7 @@ pub fn draw(cases: &[Case]) -> String {
     let rows =
         Vec::from_iter(cases.iter().filter(|case| MEASURES.iter().any(|(_, pointer)| case.has(pointer))));
     let is_drawn = |index: usize| rows.iter().any(|row| row.has(MEASURES[index].1));
-    // Single bars need no legend, and less room.
+    // A chart with one bar per case needs no legend, and half the row height.
     let has_groups = (0..MEASURES.len()).filter(|index| is_drawn(*index)).count() > 1;
     let group = if has_groups { GROUP } else { GROUP / 2.0 };
     let (width, height) = (LEFT + STEP * (HIGHEST - LOWEST) + 110.0, TOP + group * rows.len() as f64 + 20.0);
@@ -66,7 +66,7 @@ pub fn draw(cases: &[Case]) -> String {
         );
         for (number, (_, pointer)) in MEASURES.iter().enumerate().filter(|(_, measure)| row.has(measure.1)) {
             let spread = row.ratios(pointer);
-            // A case that happens once has a single bar, at the position of the first.
+            // A case with a single figure (`ONCE`) has one bar, drawn at the top of its group.
             let y = top + (BAR + 2.0) * (number % 3) as f64;
             let (from, to) = (x(1.0).min(x(spread.median)), x(1.0).max(x(spread.median)));
             let middle = y + BAR / 2.0;

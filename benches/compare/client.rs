@@ -1,4 +1,4 @@
-//! Client requests that the load tool does not have.
+//! Client requests that the load tool (`decklog bench`) cannot send.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The interval between two attempts of a write while there is no leader.
 const TRY_INTERVAL: Duration = Duration::from_millis(5);
-/// Small transactions make more entries than a log keeps.
+/// Transactions are small, so that a fill creates more entries than the raft log retains.
 const PUTS_PER_TXN: u64 = 50;
 const FILL_CLIENTS: u64 = 16;
 const VALUE_BYTES: usize = 256;
@@ -30,13 +30,13 @@ const VALUE_BYTES: usize = 256;
 const VALUES: usize = 1 << 16;
 const PREFIX: &str = "join/";
 
-/// Connects on first use.
+/// Returns a channel that connects on first use.
 pub fn channel(endpoint: &str) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(endpoint.to_owned()).map_err(|error| error.to_string())?;
     Ok(endpoint.tcp_nodelay(true).connect_lazy())
 }
 
-/// The index of the leader, as soon as a member reports that it leads.
+/// Waits until a member reports that it is the leader, and returns its index in `endpoints`.
 pub async fn leader(endpoints: &[String]) -> Result<usize, String> {
     let started = Instant::now();
     while started.elapsed() < TIMEOUT {
@@ -91,7 +91,7 @@ fn key(number: u64) -> Bytes {
     format!("{PREFIX}{number:0width$}", width = 24 - PREFIX.len()).into()
 }
 
-/// Puts the keys in transactions.
+/// Writes `keys` keys, in transactions from concurrent clients.
 pub async fn fill(channel: &Channel, keys: u64) -> Result<(), String> {
     // Random values, so that compression has no effect.
     let mut random = vec![0; VALUES + VALUE_BYTES];
@@ -124,7 +124,7 @@ pub async fn fill(channel: &Channel, keys: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// The member's own revision. `None` if it does not answer.
+/// Returns the member's local revision, or `None` if the member does not respond within a second.
 pub async fn revision(channel: &Channel) -> Option<i64> {
     let request = pb::RangeRequest { key: PREFIX.into(), serializable: true, ..Default::default() };
     let mut kv = KvClient::new(channel.clone());
@@ -132,12 +132,12 @@ pub async fn revision(channel: &Channel) -> Option<i64> {
     Some(response.into_inner().header?.revision)
 }
 
-/// Like `revision`, but a missing answer is an error.
+/// Returns the member's local revision, or an error if the member does not respond.
 pub async fn known_revision(channel: &Channel) -> Result<i64, String> {
     revision(channel).await.ok_or_else(|| "a server does not answer".to_owned())
 }
 
-/// Waits until a starting member answers a linearizable read.
+/// Waits until a starting member serves a linearizable read.
 pub async fn wait_for_first_read(member: &mut Member) -> Result<(), String> {
     let mut kv = KvClient::new(channel(&member.endpoint())?);
     let started = Instant::now();
@@ -188,7 +188,7 @@ pub async fn watch_all(
     Ok(events)
 }
 
-/// The member's own count of the keys.
+/// Counts the keys written by `fill`, with a serializable read on one member.
 pub async fn count(channel: &Channel) -> Result<u64, String> {
     let mut range_end = PREFIX.as_bytes().to_vec();
     if let Some(last) = range_end.last_mut() {
@@ -206,7 +206,7 @@ pub async fn count(channel: &Channel) -> Result<u64, String> {
     u64::try_from(response.into_inner().count).map_err(|error| error.to_string())
 }
 
-/// Adds a learner and returns its id. Retries, because members count as connected only some time after their start.
+/// Adds a learner and returns its ID. Retries, because members count as connected only some time after startup.
 pub async fn add_learner(channel: &Channel, peer_url: &str) -> Result<u64, String> {
     let started = Instant::now();
     loop {
@@ -225,7 +225,8 @@ pub async fn add_learner(channel: &Channel, peer_url: &str) -> Result<u64, Strin
     }
 }
 
-/// Waits until each member knows the new one. etcd ends a new member that contacts a member without this knowledge.
+/// Waits until every endpoint lists the new member `id`. A new etcd member exits if it contacts a member that does not
+/// list it yet.
 pub async fn wait_until_known(endpoints: &[String], id: u64) -> Result<(), String> {
     let started = Instant::now();
     for endpoint in endpoints {

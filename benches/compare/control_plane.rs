@@ -1,5 +1,6 @@
-//! Compares Decklog with etcd under a real control plane: kube-apiserver, the controller manager and the scheduler.
-//! Only the nodes are simulated. It needs root, for the cgroups that find the memory that each server needs.
+//! Compares Decklog with etcd under a real Kubernetes control plane: kube-apiserver, the controller manager and the
+//! scheduler. Only the nodes are simulated, and "the store" is the etcd or Decklog server. Finding the minimum memory
+//! limit uses cgroups, which needs root.
 
 mod api;
 mod components;
@@ -24,19 +25,19 @@ use workload::{Size, Workload};
 
 pub use page::table;
 
-/// Kubernetes' default is five minutes. A run would then take hours.
+/// The API server's compaction interval. With Kubernetes' default of five minutes, a run would take hours.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(60);
-/// After a start, the load has settled within this time.
+/// How long the load needs to settle after the workload starts or the store restarts.
 const SETTLING_TIME: Duration = Duration::from_secs(10);
-/// The load counts as carried if this share of its pods starts in time.
+/// The load counts as sustained if at least this share of the expected pods starts in time.
 const MIN_STARTED_SHARE: f64 = 0.85;
-/// Above this share of busy cores, the figures would mostly show the wait for a core.
+/// With a higher CPU utilization, the results would mostly measure waiting for a core.
 const MAX_BUSY_SHARE: f64 = 0.75;
-/// A memory limit suffices if the p99 stays within this factor of the one with plenty of memory.
+/// A memory limit is sufficient if the p99 latency stays within this factor of the p99 with ample memory.
 const MAX_P99_FACTOR: f64 = 2.0;
 
 /// # Errors
-/// A program is missing or fails, or the machine cannot carry the load.
+/// A binary is missing, a process fails, or the machine cannot sustain the load.
 pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     let size = Size::of(options.nodes);
     for round in 0..options.rounds {
@@ -78,7 +79,7 @@ pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Cas
 /// A control plane on one member, with kubeadm's flags: TLS, client certificates, and frequent progress notifications.
 struct Run {
     size: Size,
-    // Fields are dropped in this order, so the clients end before their servers.
+    // Fields are dropped in this order, so the clients stop before their servers.
     workload: Workload,
     components: Components,
     cluster: Cluster,
@@ -86,7 +87,8 @@ struct Run {
 }
 
 impl Run {
-    /// Returns when all pods run, and the next turn of the API server's compactor will remove something.
+    /// Starts the store, the control plane and the workload. Returns when all pods are running and the next run of the
+    /// API server's compactor will remove revisions.
     async fn start(binaries: &Binaries, kind: Kind, size: Size) -> Result<Self, String> {
         let certificates = Certificates::create().map_err(|error| format!("certificates: {error}"))?;
         let is_old = kind == Kind::Etcd && servers::etcd_version(&binaries.etcd)?.starts_with("3.5.");
@@ -97,7 +99,7 @@ impl Run {
             tls.iter().map(String::as_str).chain([&progress, "--snapshot-count=10000"]).collect();
         let cluster = Cluster::start(binaries.of(kind), 1, &flags).await?;
         let components = Components::start(&cluster.first()?.endpoint(), &certificates).await?;
-        // The compactor's first turn only notes a revision.
+        // The compactor's first run only records the current revision.
         let first_compactor_run = tokio::time::Instant::now() + COMPACTION_INTERVAL;
         let workload = Workload::start(&components.api, size).await?;
         tokio::time::sleep(SETTLING_TIME).await;
@@ -120,11 +122,12 @@ impl Run {
         Ok(Observation { store, api, peak_mib, busy_share })
     }
 
-    /// Lets the load run, and returns the API server's metrics for that time. It asks the store nothing, so that only
-    /// what Kubernetes notices can count as a failure.
+    /// Lets the load run for `time`, and returns the API server's metrics for that period. Sends no requests to the
+    /// store, so that only failures that Kubernetes notices count.
     ///
     /// # Errors
-    /// The load was not carried: a program ended, a request failed, or too few pods started. Or its p99 is unknown.
+    /// The load was not sustained: a process exited, a request failed, or too few pods started. Also fails if the p99
+    /// latency is unknown.
     async fn sustain_load(&mut self, time: Duration) -> Result<Metrics, String> {
         let before = Metrics::parse(&self.components.api.text("/metrics").await?);
         self.workload.take_tally();
@@ -150,11 +153,13 @@ impl Run {
         Ok(api)
     }
 
-    /// The smallest limit in MiB, in steps of a factor of two, under which the server restarts and carries the load; and
-    /// what has happened with half of it. The search only goes down, because the cluster may not recover from a failure.
+    /// Returns the smallest power-of-two memory limit, in MiB, under which the server restarts and sustains the load,
+    /// and a description of the failure at half that limit. The search only lowers the limit, because the cluster may
+    /// not recover from a failure.
     ///
     /// # Errors
-    /// The load fails with plenty of memory, or a program of Kubernetes ends. Neither shows what the server needs.
+    /// The load fails even with ample memory, or a Kubernetes component exits. Neither shows how much memory the server
+    /// needs.
     async fn minimum_memory(&mut self, peak_mib: f64) -> Result<(u32, String), String> {
         let mut mib = (2 * peak_mib as u32).next_power_of_two();
         let usual_ms =
@@ -164,7 +169,7 @@ impl Run {
             match self.p99_ms_with(mib / 2, max_ms).await {
                 Ok(_) => mib /= 2,
                 Err(why) => {
-                    // A server that the kernel has killed causes any of the other failures.
+                    // Check for an OOM kill first, because a killed server can cause any other failure.
                     if self.cluster.members[0].check_running().is_err_and(|end| end.contains("SIGKILL")) {
                         return Ok((mib, "the server was killed".to_owned()));
                     }
@@ -175,10 +180,11 @@ impl Run {
         }
     }
 
-    /// Restarts the server under a limit. It has two tries, so that one noisy minute does not double the result.
+    /// Restarts the server under a memory limit, and returns the API server's p99 storage latency. Makes two attempts,
+    /// so that one noisy minute does not double the minimum limit.
     ///
     /// # Errors
-    /// The server does not start, or has not carried the load with a p99 of at most `max_ms`.
+    /// The server does not start, or does not sustain the load with a p99 of at most `max_ms`.
     async fn p99_ms_with(&mut self, limit_mib: u32, max_ms: f64) -> Result<f64, String> {
         self.cluster.members[0].restart_limited(limit_mib).await?;
         self.components.wait_until_ready().await?;
@@ -200,7 +206,7 @@ impl Run {
     }
 }
 
-/// The API server's histogram of its calls to the store.
+/// The API server's latency histogram for its requests to the store.
 const STORE_LATENCY: &str = "etcd_request_duration_seconds";
 
 fn p99_ms(api: &Metrics) -> f64 {
@@ -212,12 +218,12 @@ struct Observation {
     store: StoreUsage,
     api: Metrics,
     peak_mib: f64,
-    /// The share of the machine's cores that all programs took.
+    /// The CPU utilization of the whole machine, from 0 to 1.
     busy_share: f64,
 }
 
 impl Observation {
-    /// Each figure with its name and unit.
+    /// Returns the name, unit and value of each result.
     fn figures(&self) -> [(&'static str, &'static str, f64); 5] {
         [
             ("CPU usage", "ms per s", self.store.cpu_ms_per_second()),
@@ -229,7 +235,7 @@ impl Observation {
     }
 }
 
-/// The counters of a server at one moment.
+/// One reading of a server's cumulative counters.
 struct Counters {
     read_at: Instant,
     cpu_seconds: f64,
@@ -258,7 +264,7 @@ impl Counters {
     }
 }
 
-/// The growth of these counters in a period.
+/// The increase of a server's `Counters` between two readings.
 struct StoreUsage {
     seconds: f64,
     cpu_seconds: f64,
@@ -272,7 +278,8 @@ impl StoreUsage {
     }
 }
 
-/// Runs `decklog bench kube` with as many nodes, pods and new pods, and measures one compaction interval of it.
+/// Runs `decklog bench kube` with the node count, pod count and pod churn of `size`, and measures the store for one
+/// compaction interval.
 async fn run_synthetic_load(binaries: &Binaries, kind: Kind, size: Size) -> Result<StoreUsage, String> {
     let cluster = Cluster::start(binaries.of(kind), 1, &[AUTO_TLS]).await?;
     let args = format!(

@@ -9,11 +9,11 @@ const SECTOR_BYTES: u64 = 512;
 const WRITTEN_SECTORS_FIELD: usize = 6;
 const QUIET_TIME: Duration = Duration::from_secs(3);
 const MAX_QUIET_BYTES: u64 = 192 << 10;
-/// A brief burst of writes between two rounds must not end a long run.
+/// How often to check for a quiet device, so that a brief burst of writes between two rounds does not abort a long run.
 const QUIET_ATTEMPTS: usize = 40;
 const ADVICE: &str = "put $TMPDIR on a dedicated volume; see benches/results/README.md#disk-writes";
 
-/// The bytes that the device has received so far, after all pending writes.
+/// Syncs the filesystem of `$TMPDIR`, and returns the total bytes written to its block device.
 ///
 /// # Errors
 /// The filesystem has no block device of its own, as with overlayfs or Btrfs.

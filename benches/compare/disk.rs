@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 const PAGE: [u8; 4096] = [7; 4096];
 const PAGES: u64 = 4096;
-/// The pause between two pages during a measurement. The probe misses at most this much of a stall.
+/// The pause between two page writes during a measurement. The probe underestimates a stall by at most this much.
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// Whether the directory is in memory: tmpfs, or a file system on zram. A loop device (`mount -o loop`) on a file in
@@ -26,7 +26,7 @@ pub fn is_memory(directory: &Path) -> Result<bool, String> {
     Ok(is_zram || rustix::fs::statfs(directory).map_err(failed)?.f_type == TMPFS)
 }
 
-/// A thread that writes a page now and then, until it is dropped or asked for its result.
+/// A thread that writes and fsyncs a page at short intervals, until the probe is dropped or its result is read.
 pub struct DiskProbe {
     stop: SyncSender<()>,
     thread: JoinHandle<io::Result<Duration>>,
@@ -43,7 +43,7 @@ impl DiskProbe {
         Ok(Self { stop, thread })
     }
 
-    /// Stops the probe and returns its longest flush, in ms.
+    /// Stops the probe and returns its longest write and fsync, in ms.
     ///
     /// # Errors
     /// The disk fails.
@@ -54,7 +54,7 @@ impl DiskProbe {
     }
 }
 
-/// Returns the longest flush while pages are written without a pause for `time`.
+/// Writes and fsyncs pages without pausing for `time`, and returns the longest write and fsync.
 ///
 /// # Errors
 /// The disk fails or has no space.
@@ -63,7 +63,7 @@ pub fn longest_flush_in(time: Duration) -> io::Result<Duration> {
     longest_flush(&file, || started.elapsed() > time)
 }
 
-/// A file with allocated space, like the files of the log.
+/// Creates a temporary file whose space is already allocated, like a WAL segment.
 fn preallocated_file() -> io::Result<File> {
     let file = tempfile::tempfile()?;
     for page in 0..PAGES {

@@ -7,14 +7,15 @@ const MIN_DIFFERENCE: f64 = 0.05;
 /// A server is only ahead if it wins this share of the paired samples.
 const MIN_WINS: f64 = 0.75;
 
-/// The unit in which a row is shown. All servers get the same one, so that they compare at a glance.
+/// The unit in which a table row is shown. All servers in a row share one unit, so that they are easy to compare.
 pub struct Unit {
     divisor: f64,
     suffix: String,
 }
 
 impl Unit {
-    /// CPU time in a period, such as "ms per s" or "s per 150 s", is shown in cores.
+    /// Chooses the unit for one measure of a case. CPU time per period, such as "ms per s" or "s per 150 s", is shown
+    /// in cores.
     pub fn of(case: &Case, pointer: &str) -> Self {
         let stored = match pointer {
             RATE => "per s",

@@ -1,5 +1,5 @@
-//! Compares servers with 512 MiB under the floods of one client. It notes their ends, and the p99 of a quiet client.
-//! It needs root for the cgroup.
+//! Compares servers limited to 512 MiB of memory while one client floods them with requests. Records whether the server
+//! is killed, and the errors and p99 latency of a second, light client. The cgroup needs root.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -56,11 +56,12 @@ const FLOODS: [(&str, usize, &str); 10] = [
 const NONE: &str = "none";
 const TOOLS: &str = r#"bench() { exec "$TOOL" bench "$@" --endpoint "$URL" --seconds 60; }; ctl() { exec "$TOOL" ctl --endpoints "$URL" "$@"; }"#;
 
-/// The processes of a flood. Dropping this ends them.
+/// The processes of a flood, which are killed on drop.
 struct Flood(Vec<Child>);
 
 impl Flood {
-    /// The server may refuse a flood. But after a missing command or a wrong flag, it would seem to withstand one.
+    /// Checks that the flood's commands could run. The server may reject their requests, but after a missing command or
+    /// a wrong flag it would falsely appear to withstand the flood.
     fn check_started(&mut self, log: &Path) -> Result<(), String> {
         let log = std::fs::read_to_string(log).map_err(|error| format!("{}: {error}", log.display()))?;
         if let Some(line) = log.lines().last() {
@@ -81,7 +82,7 @@ impl Drop for Flood {
     fn drop(&mut self) {
         for child in &mut self.0 {
             let group = rustix::process::Pid::from_child(child);
-            // This fails if the flood has ended by itself.
+            // The kill fails if the flood has already exited, so ignore errors.
             drop(
                 rustix::process::kill_process_group(group, rustix::process::Signal::KILL)
                     .map(|()| child.wait()),
@@ -134,7 +135,7 @@ async fn run(
         flood.check_started(&log)
     };
     let quiet = Load::new(&cluster, tool, &QUIET).allowing_errors().during(flooding).await;
-    // Only the server's exit and failed requests are results. Any other failure is one of the harness.
+    // Only a server exit and failed requests count as results. Any other failure is a harness error.
     if let Err(exit) = cluster.members[0].check_running() {
         eprintln!("    {exit}");
         return Ok(json!({"end": "killed"}));
@@ -179,7 +180,8 @@ pub fn table(report: &Report) -> String {
     head + &report.cases.iter().map(row).collect::<String>()
 }
 
-/// The sentence for the README. It is no row of the table, because its figures are counts and no ratios.
+/// Returns the sentence about floods for the README. Floods have no row in the README's table, because their results
+/// are counts, not ratios.
 pub fn headline(report: &Report) -> String {
     let floods = || report.cases.iter().filter(|case| case.name != NONE);
     let [decklog, etcd] = [Kind::Decklog, Kind::Etcd].map(|kind| {

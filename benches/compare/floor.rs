@@ -1,5 +1,6 @@
-//! The floor: the least that any durable server on tonic must do. It decodes each request, appends writes to a file,
-//! flushes once for all that wait, responds, and sends each event. So it shows how much tuning could still gain.
+//! A minimal server, called the *floor*, that does the least work required of any durable server built on tonic. It
+//! decodes each request, appends writes to a file, issues one fsync for all pending writes, responds, and sends each
+//! event. Its CPU usage shows how much further tuning could gain.
 //!
 //! It has no raft, index or history. Every comparison succeeds, every read is empty, no lease expires, and events lack
 //! the previous value. It has a single thread, because waking another one costs CPU.
@@ -24,9 +25,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::server::Grpc;
 use tonic::{Request, Response, Status, Streaming};
 
-/// With this flag, the bench's own program is the floor. It takes two of etcd's flags, and ignores the others.
+/// With this flag, the benchmark binary runs as the minimal server. It reads `--data-dir` and `--listen-client-urls`,
+/// and ignores etcd's other flags.
 pub const FLAG: &str = "--floor";
-/// The file is a ring of this size. Its pages exist before they are used, so a flush changes no metadata.
+/// The size of the log file, which is used as a ring. It is preallocated, so an fsync writes no metadata.
 const FILE_BYTES: u64 = 64 << 20;
 const PAGE: [u8; 4096] = [0; 4096];
 const QUEUED: usize = 4096;
@@ -72,7 +74,8 @@ pub async fn serve() -> Result<(), Box<dyn std::error::Error>> {
 fn create_ring(directory: &Path) -> std::io::Result<File> {
     std::fs::create_dir_all(directory)?;
     let file = File::create(directory.join("log"))?;
-    // After longer writes, Linux would cache the file in large folios, and each flush would handle a whole one.
+    // Write single pages. After longer writes, Linux would cache the file in large folios, and each fsync would process
+    // a whole folio.
     (0..FILE_BYTES).step_by(PAGE.len()).try_for_each(|offset| file.write_all_at(&PAGE, offset))?;
     file.sync_all()?;
     Ok(file)
@@ -82,7 +85,7 @@ async fn write_batches(file: File, mut queue: mpsc::Receiver<Work>) -> std::io::
     let (mut batch, mut record, mut watchers) = (Vec::new(), Vec::new(), Vec::new());
     let (mut offset, mut revision) = (0, 1);
     while queue.recv_many(&mut batch, QUEUED).await > 0 {
-        // The other requests that have arrived join this batch.
+        // Let the connection tasks run, so that requests that have already arrived join this batch.
         tokio::task::yield_now().await;
         batch.extend(std::iter::from_fn(|| queue.try_recv().ok()));
         let (mut callers, mut events) = (Vec::new(), Vec::new());
@@ -177,7 +180,7 @@ async fn write(queue: &WorkQueue, operations: Vec<Operation>) -> Result<Option<p
         _ => None,
     });
     let (caller, revision) = oneshot::channel();
-    // If the log has ended, this drops the sender of the revision, and the next line reports that.
+    // If the writer task has exited, the failed send drops `caller`, and awaiting `revision` reports the error.
     drop(queue.send(Work::Write(changes.collect(), caller)).await);
     revision.await.map(header).map_err(|error| Status::internal(error.to_string()))
 }
@@ -208,7 +211,7 @@ where
     Grpc::new(MessageCodec::<Out, In>::default()).unary(Once(Some(handle)), request).await
 }
 
-/// The handler of one call, as the service that tonic asks for.
+/// Wraps the handler of a single call in the `Service` trait that tonic requires.
 struct Once<H>(Option<H>);
 
 impl<In, Out, H, F> tower_service::Service<Request<In>> for Once<H>

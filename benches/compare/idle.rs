@@ -1,4 +1,4 @@
-//! The cost of an empty cluster of three that has no clients.
+//! Measures the CPU and memory of an empty three-member cluster without clients.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use crate::usage;
 
 const CPU: &str = "idle, empty member, CPU";
 const MEMORY: &str = "idle, empty member, memory";
-/// The threads that only the start needs have ended after this time.
+/// Threads that are only needed during startup have exited after this time.
 pub const SETTLING_TIME: Duration = Duration::from_secs(12);
 const MEASURED_TIME: Duration = Duration::from_secs(20);
 
-/// The mean CPU of the members, and the resident memory of the largest.
+/// Measures the mean CPU usage of the members, and the resident memory of the largest member.
 ///
 /// # Errors
 /// A server fails.

@@ -1,4 +1,4 @@
-//! Compares Decklog with etcd under the load of a Kubernetes control plane.
+//! Compares Decklog with etcd under synthetic loads that resemble a Kubernetes control plane.
 
 use serde_json::{Value, json};
 
@@ -10,7 +10,7 @@ use crate::servers::{AUTO_TLS, Binaries, Kind, PEER_AUTO_TLS};
 use crate::store::QUOTA;
 use crate::{device, usage};
 
-/// A load on a fresh server, with the figures of its result.
+/// The `decklog bench` arguments of a load that runs on fresh servers, and the figures to take from its output.
 struct Run {
     args: &'static [&'static str],
     /// The name, the unit, the JSON pointer of the figure, and the factor to the unit.
@@ -21,7 +21,8 @@ struct Run {
 const SECURE: &str = "--insecure-skip-tls-verify";
 const WRITTEN: &str = "/written_bytes";
 const STEADY_CPU: &str = "/steady/server_cpu_seconds";
-/// The steady rates of the servers may differ by this share. One that falls behind would seem to need less CPU.
+/// The servers' steady request rates may differ by at most this share. A server that falls behind would appear to need
+/// less CPU.
 const RATE_TOLERANCE: f64 = 0.03;
 
 pub const METHOD: &str = "Each workload starts with fresh servers. Rows with a node count use `decklog bench kube`. \
@@ -171,8 +172,8 @@ pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Cas
     Ok(())
 }
 
-/// Returns the output of the load tool, with the bytes that the device has received for the load. They exclude
-/// the files that a new server allocates, and include the store's last batch.
+/// Runs the load and returns the load tool's output, with the bytes written to the block device added as
+/// `written_bytes`. The count excludes the files that a new server preallocates, and includes the store's last batch.
 async fn run_counting_writes(load: Load, pid: u32) -> Result<Value, String> {
     wait_for_last_write(pid).await?;
     let before = device::written_bytes()?;

@@ -1,4 +1,4 @@
-//! Measures the limits of Decklog alone, such as the longest put during other work.
+//! Measures Decklog's own limits without comparing it with etcd, such as the longest put during other work.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use crate::store::{self, QUOTA};
 use crate::usage::MIB;
 use crate::{backup, three_members, usage};
 
-/// Groups of limits. `--only` selects them by a part of these names.
+/// The names of the measurement groups. `--only` selects groups by substring.
 const DISK: &str = "disk: the disk probe alone";
 const BUSY: &str = "busy: puts during other activities";
 const READS: &str = "reads: a full store";
@@ -29,36 +29,38 @@ const LARGE: &str = "large: 4 GiB";
 /// About the duration of the puts during a compaction.
 const DISK_TIME: Duration = Duration::from_secs(30);
 const LARGE_FILL: [&str; 4] = ["--keys", "4194304", "--value-size", "1024"];
-/// Additional keys. They are a byte longer, so they differ from the first.
+/// Arguments for a second fill. Its keys are one byte longer than those of `LARGE_FILL`, so they are all new.
 const MORE_FILL: [&str; 6] = ["--keys", "2097152", "--value-size", "1024", "--key-size", "25"];
 const MORE_KEYS: f64 = 2_097_152.0;
 const MORE_KEY_BYTES: f64 = 25.0;
 const STOPPED_WATCHERS: usize = 100;
-/// A new member keeps this number of cores busy, on a machine with two.
+/// The number of CPU-bound processes that simulate a joining member, which keeps both cores of a two-core machine busy.
 const BUSY_LOOPS: usize = 2;
 const ALONE: &str = "of three members alone";
-/// In a shorter time, single stalls of the machine would decide the p99.
+/// The minimum length of a measurement with stopped watchers. In a shorter one, single stalls of the machine would
+/// determine the p99.
 const MIN_STOPPED_TIME: Duration = Duration::from_secs(10);
 const READ_SAMPLES: usize = 7;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 const FSYNC_METRICS: [&str; 2] =
     ["etcd_disk_wal_fsync_duration_seconds_count", "etcd_disk_backend_commit_duration_seconds_count"];
 
-/// The largest valid CPU steal. Above it, the result would show the other load of the host.
+/// The highest acceptable CPU steal. With more, the result would reflect other load on the host.
 const MAX_STEAL: f64 = 0.003;
-/// How long disturbed measurements are repeated.
+/// How long a measurement is retried while CPU steal exceeds `MAX_STEAL`.
 const RETRY_TIME: Duration = Duration::from_secs(120);
 
 /// Measured puts, with the output of the load tool.
 struct Puts {
     result: Value,
-    /// The longest flush of the disk probe meanwhile, in ms.
+    /// The longest write and fsync of the disk probe during the puts, in ms.
     longest_flush: f64,
-    /// The CPU steal meanwhile, as a share of the cores.
+    /// The CPU steal during the puts, as a share of all cores.
     steal: f64,
 }
 
-/// Puts during an activity, and then the same puts alone for the same time. So both can meet the stalls of the disk.
+/// Puts measured during an activity, and then alone for the same duration, so that disk stalls are equally likely in
+/// both.
 struct Comparison {
     alone: Puts,
     during: Puts,
@@ -164,7 +166,8 @@ impl Limits<'_> {
         Ok((Puts { result, longest_flush, steal: usage::steal_since(before)? }, done))
     }
 
-    /// Repeats a measurement until the CPU steal is low. Otherwise returns the result with the lowest steal.
+    /// Repeats a measurement until CPU steal is at most `MAX_STEAL` or `RETRY_TIME` has passed. Returns the result with
+    /// the lowest steal.
     async fn repeat_while_disturbed(
         mut measure: impl AsyncFnMut() -> Result<Comparison, String>,
     ) -> Result<Comparison, String> {
@@ -180,7 +183,7 @@ impl Limits<'_> {
         Ok(best)
     }
 
-    /// Measures puts alone for `took`, but at least for one measurement.
+    /// Measures puts without a concurrent activity for `took`, but for at least `options.seconds`.
     async fn alone(&self, cluster: &Cluster, took: Duration) -> Result<Puts, String> {
         let idle = async {
             tokio::time::sleep(took.max(Duration::from_secs_f64(self.options.seconds))).await;
@@ -189,7 +192,8 @@ impl Limits<'_> {
         Ok(self.during(cluster, idle).await?.0)
     }
 
-    /// Adds the rows of puts during an activity, and of the same puts alone. `alone_name` is the name of the latter.
+    /// Adds the result rows for puts during an activity and for the same puts alone. `alone_name` labels the rows for
+    /// puts alone.
     fn add_comparison(&mut self, (activity, alone_name): (&str, &str), comparison: &Comparison) {
         let Comparison { alone, during, took } = comparison;
         let longest = |puts: &Puts| puts.result["latency_us"]["max"].as_f64().unwrap_or(f64::NAN) / 1e3;
@@ -199,7 +203,8 @@ impl Limits<'_> {
         self.add(&format!("longest put during {activity}"), "ms", longest(during));
         let flush = "longest fsync of the disk probe";
         self.add(&format!("{flush} during {activity}"), "ms", during.longest_flush);
-        // The rest is roughly the server's part. Puts and probe may meet different stalls.
+        // The longest put minus the longest fsync approximates the server's share of the delay. It is inexact, because
+        // the puts and the probe may hit different stalls.
         let beyond = (longest(during) - during.longest_flush).max(0.0);
         self.add(&format!("longest put minus that fsync, during {activity}"), "ms", beyond);
         let name = format!("CPU steal during {activity}");
@@ -240,7 +245,7 @@ impl Limits<'_> {
             let load = Load::new(cluster, tool, &args).seconds(seconds);
             load.run().and_then(|result| cpu_per_operation(&result))
         };
-        // This reads each pair about once.
+        // Reading this many pages reads each key-value pair about once.
         let pages = (self.options.keys / 500).to_string();
         let unread = ["--keys", &keys, "--limit", "500", "--warm-up", "0", "--total", &pages];
         let unread = cpu(self.tool, cluster, &unread, self.options.seconds)?;
@@ -254,8 +259,8 @@ impl Limits<'_> {
             (cluster, &["--keys", "1000", "--limit", "500"]),
         ];
         for _ in 0..self.options.rounds {
-            // The reads take short turns, and each turn is compared with its neighbour. The speed of the machine
-            // changes within seconds by more than the differences between the reads.
+            // Alternate between the reads in short samples, and compare only adjacent samples. Within seconds, the
+            // machine's speed varies by more than the reads differ.
             let mut samples_by_read = [const { Vec::new() }; 6];
             for _ in 0..READ_SAMPLES {
                 for ((cluster, args), samples_by_read) in reads.iter().zip(&mut samples_by_read) {
@@ -284,7 +289,8 @@ impl Limits<'_> {
         Ok(())
     }
 
-    /// Measures puts without the watchers before and after. The machine's speed varies as much as the expected effect.
+    /// Measures puts while watchers have stopped reading. The baseline is measured both before and after, because the
+    /// machine's speed varies as much as the expected effect.
     async fn stopped(&mut self) -> Result<(), String> {
         let name = format!("{STOPPED_WATCHERS} stopped watchers");
         let time = MIN_STOPPED_TIME.max(Duration::from_secs_f64(self.options.seconds));
@@ -322,7 +328,7 @@ impl Limits<'_> {
     }
 
     /// Measures the disk probe and CPU steal without a server. On some machines, disk writes take CPU time from all
-    /// programs, so that puts wait for other load.
+    /// processes, which makes puts wait for other load.
     async fn disk(&mut self) -> Result<(), String> {
         let describe = |error: std::io::Error| format!("cannot write below $TMPDIR: {error}");
         let seconds = self.options.seconds;
@@ -378,7 +384,8 @@ impl Limits<'_> {
             usage::wait_until_idle(pid).await?;
         }
         for _ in 0..self.options.rounds {
-            // This part is not repeated. With all cores busy, the writes of the members alone can cause CPU steal.
+            // This measurement is not retried on high CPU steal. With all cores busy, the members' own writes can cause
+            // steal.
             let busy_loops = run_busy_loops(BUSY_LOOPS, self.options.seconds);
             let (during, ()) = self.during(&cluster, busy_loops).await?;
             let took = Duration::from_secs_f64(self.options.seconds);
@@ -386,7 +393,8 @@ impl Limits<'_> {
             let name = format!("{BUSY_LOOPS} CPU-bound processes");
             self.add_comparison((&name, ALONE), &comparison);
             let comparison = Self::repeat_while_disturbed(async || {
-                // The new member runs on a separate machine, because only the work of the others counts.
+                // The new member simulates a separate machine, because only the work of the existing members is
+                // measured.
                 let joining =
                     three_members::join_once((&cluster, &leader), self.options.keys, Machine::Separate);
                 let (during, (took, new_member)) = self.during(&cluster, joining).await?;

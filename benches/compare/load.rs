@@ -1,4 +1,4 @@
-//! Drives servers with `decklog bench`, in a separate process.
+//! Runs the load tool, `decklog bench`, against servers in a separate process.
 
 use std::io::{IsTerminal, Write};
 use std::process::{Child, Command, Stdio};
@@ -15,7 +15,7 @@ const WARM_UP: Duration = Duration::from_secs(1);
 pub struct Load {
     command: Command,
     args: String,
-    /// The start time of the members.
+    /// How long the members took to become healthy after startup, or NaN if unknown.
     start_ms: f64,
     allows_errors: bool,
 }
@@ -30,7 +30,7 @@ pub fn cpu_per_operation(result: &Value) -> Result<f64, String> {
         .ok_or_else(|| "the load tool has printed no CPU time".to_owned())
 }
 
-/// Runs a command to its end, and returns its standard output.
+/// Runs a command to completion, and returns its standard output.
 ///
 /// # Errors
 /// The command fails.
@@ -72,13 +72,13 @@ impl Load {
         self
     }
 
-    /// Failed requests do not fail the load.
+    /// Makes the run succeed even if requests fail.
     #[must_use]
     pub fn allowing_errors(self) -> Self {
         Self { allows_errors: true, ..self }
     }
 
-    /// Selects the machine of the load tool.
+    /// Runs the load tool on the given kind of simulated machine.
     #[must_use]
     pub fn from(mut self, machine: Machine) -> Self {
         let mut command = machine.command(self.command.get_program());
@@ -103,7 +103,7 @@ impl Load {
         self.result_of(child)
     }
 
-    /// Like `run`, but other tasks can continue.
+    /// Runs the load tool on a blocking thread, so that other tasks can continue, and returns its output.
     ///
     /// # Errors
     /// The tool fails.
@@ -111,7 +111,7 @@ impl Load {
         tokio::task::spawn_blocking(|| self.run()).await.map_err(|error| error.to_string())?
     }
 
-    /// Measures for the duration of an action.
+    /// Starts the load, and after a warm-up measures it for as long as `action` runs.
     ///
     /// # Errors
     /// The tool or the action fails.
@@ -148,7 +148,8 @@ impl Load {
     }
 }
 
-/// The first list of failed requests. `bench kube` has one for each phase and kind of request.
+/// Returns the first non-empty `errors` object in the load tool's output. `bench kube` has one for each phase and
+/// request type.
 pub fn find_errors(result: &Value) -> Option<&Value> {
     let top_level =
         result.get("errors").filter(|errors| errors.as_object().is_some_and(|all| !all.is_empty()));

@@ -70,7 +70,7 @@ pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Cas
     Ok(())
 }
 
-/// Measures a fresh cluster for `time` without writes, and then for as long with them.
+/// Measures a fresh cluster for `time` without writes, and then for `time` with writes.
 async fn run(binary: &str, members: usize, time: Duration) -> Result<[Figure; 4], Box<dyn Error>> {
     let certificates = Certificates::create()?;
     let tls = certificates.server_flags();
@@ -95,12 +95,12 @@ async fn run(binary: &str, members: usize, time: Duration) -> Result<[Figure; 4]
 }
 
 impl Clients {
-    /// Also writes each key, so that all later events have a previous value.
+    /// Opens all connections, and writes each key once so that all later events have a previous value.
     async fn connect(cluster: &Cluster, certificates: &Certificates) -> Result<Self, Box<dyn Error>> {
         let (tls, mut connections) = (certificates.connector()?, Vec::new());
         for endpoint in cluster.endpoints() {
             for prefix in 0..PREFIXES {
-                // The connections of a long-running client do not all ping at once.
+                // Stagger the first pings, because a long-running client's connections do not all ping at once.
                 let first_ping = KEEPALIVE_TIME * (prefix + 1) / PREFIXES;
                 let prefix = format!("/registry/{prefix:03}");
                 connections.push(Connection::open(&endpoint, &tls, prefix, first_ping).await?);
@@ -115,7 +115,7 @@ impl Clients {
         Ok(Self { connections, members: cluster.members.len(), random, writes })
     }
 
-    /// The usage of the members under this rate of writes.
+    /// Measures the members' CPU usage and wake-ups at `rate` writes per second.
     async fn observe(
         &mut self,
         cluster: &Cluster,

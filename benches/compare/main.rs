@@ -7,18 +7,19 @@
 //! cargo bench --bench compare -- --members 3              # three members
 //! cargo bench --bench compare -- --store                  # memory, disk and restart of a full store
 //! cargo bench --bench compare -- --overwrites             # disk writes under scattered overwrites
-//! cargo bench --bench compare -- --low-rate               # CPU and wake-ups, idle and at 70 writes a second
-//! cargo bench --bench compare -- --control-plane          # a real control plane of Kubernetes
-//! cargo bench --bench compare -- --kubernetes             # an imitation of larger ones
-//! cargo bench --bench compare -- --busy-host              # long work while other programs use all cores
+//! cargo bench --bench compare -- --low-rate               # CPU and wake-ups, idle and at 70 writes/s
+//! cargo bench --bench compare -- --control-plane          # a real Kubernetes control plane
+//! cargo bench --bench compare -- --kubernetes             # a synthetic load of larger clusters
+//! cargo bench --bench compare -- --busy-host              # long operations while all cores are busy
 //! cargo bench --bench compare -- --floods                 # one client floods a server with little memory
 //! cargo bench --bench compare -- --limits                 # limits of Decklog itself, without etcd
 //! ```
 //!
 //! `--compaction`, `--open`, `--rejoin`, `--disk-faults` and `--proxies` only print their figures; see `other.rs`.
 //!
-//! The servers have their data below `$TMPDIR`. If that is in memory, `--limits` measures only those that a slow disk
-//! would dominate. `--etcd PROGRAM` chooses any version of etcd; by default it is in `$DECKLOG_PEERS` or PATH.
+//! The servers keep their data below `$TMPDIR`. If that is in memory, `--limits` measures only the limits that a slow
+//! disk would dominate. `--etcd BINARY` selects any version of etcd; by default, etcd is looked up in `$DECKLOG_PEERS`
+//! and PATH.
 
 mod activity;
 mod backup;
@@ -68,7 +69,7 @@ use servers::Binaries;
 
 const INCOMPLETE: &str = "This run failed, so some cases or rounds are missing.";
 
-// The floor has the allocator of Decklog.
+// The minimal server (`floor`) runs from this binary, and must use the same allocator as Decklog.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -93,7 +94,7 @@ async fn run() -> Result<(), String> {
         return report::redraw();
     }
     let measured = usage::environment(&options.decklog)?;
-    // Otherwise the system would write the output of a build during a measurement.
+    // Sync first, so that the kernel does not write back build output during a measurement.
     rustix::fs::sync();
     if let Some(other) = options.other {
         println!("Measured: {measured}.\n");
@@ -130,7 +131,7 @@ async fn run() -> Result<(), String> {
     Ok(())
 }
 
-/// Adds each result to `cases` at once, so that a later failure does not lose it.
+/// Runs the selected mode. Each result is added to `cases` immediately, so that a later failure does not lose it.
 async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     match options.mode {
         Mode::OneMember => one_member::measure(binaries, options, cases).await?,
@@ -150,8 +151,8 @@ async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) 
     }
 }
 
-/// Turns a panic or a signal into an error. Either drops the measurement, which stops its servers, and thaws and
-/// unmounts its disk.
+/// Runs a measurement, and converts a panic or a signal into an error. In both cases the measurement is dropped, which
+/// stops its servers, and thaws and unmounts its disk.
 async fn supervise(measure: impl Future<Output = Result<(), String>>) -> Result<(), String> {
     let listen = |kind| signal(kind).map_err(|error| format!("cannot handle signals: {error}"));
     let (mut terminate, mut hangup) = (listen(SignalKind::terminate())?, listen(SignalKind::hangup())?);

@@ -1,11 +1,12 @@
-//! Compares one member with one of etcd. Each case and round has a fresh server.
+//! Compares a single Decklog member with a single etcd member. Each case and round has a fresh server.
 
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
 use crate::servers::{AUTO_TLS, Binaries};
 
-/// A burst runs to its end. In a fixed time, the reading of buffered responses would hide what the server sends later.
+/// A burst delivers a fixed number of events. With a fixed duration, reading already buffered responses would hide how
+/// the server sends the later ones.
 const BURST: &str = "--total=5000000";
 const MAX_BURST_SECONDS: f64 = 60.0;
 

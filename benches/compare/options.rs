@@ -1,4 +1,4 @@
-//! The command line.
+//! Parses the command line of the `compare` benchmark.
 
 use crate::other::Other;
 use crate::report::Mode;
@@ -12,11 +12,11 @@ const KNOWN: &str = "--members 1 or 3, --store, --overwrites, --low-rate, --cont
 
 pub struct Options {
     pub mode: Mode,
-    /// Measure this instead of the mode.
+    /// A measurement that only prints its results. If set, it runs instead of `mode`.
     pub other: Option<Other>,
     pub rounds: usize,
     pub seconds: f64,
-    /// The number of killed leaders.
+    /// How many times the failover cases kill or freeze the leader.
     pub kills: usize,
     /// The number of keys in a full store.
     pub keys: u64,
@@ -35,7 +35,7 @@ pub struct Options {
     pub decklog: String,
     /// Another build of Decklog to measure in the same rounds.
     pub baseline: Option<String>,
-    /// Any version of etcd.
+    /// The path of the etcd binary, which may be any version.
     pub etcd: Option<String>,
     /// Measure nothing. Write all tables and charts again from the figures in benches/results.
     pub redraw: bool,
@@ -101,7 +101,7 @@ impl Options {
                 "--etcd" => options.etcd = Some(servers::absolute(value()?)?),
                 "--redraw" => options.redraw = true,
                 "--write" => options.write = true,
-                // Cargo passes this to every bench.
+                // Cargo passes `--bench` to every benchmark.
                 "--bench" => {}
                 _ => {
                     options.other =

@@ -1,4 +1,5 @@
-//! Measurements that only print their figures. benches/results/README.md and proxies.md quote them. No check runs them.
+//! Measurements that only print their results, which benches/results/README.md and proxies.md quote. CI does not run
+//! them.
 
 mod compaction;
 mod disk_faults;
@@ -50,7 +51,7 @@ impl Other {
     }
 }
 
-/// Runs `decklog bench` with these words, until it has put its keys.
+/// Runs `decklog bench` with the space-separated `args`, until it has written all its keys.
 fn put_keys(cluster: &Cluster, options: &Options, args: &str) -> Result<(), String> {
     let load = Load::new(cluster, &options.decklog, &Vec::from_iter(args.split(' ')));
     load.seconds(3600.0).run().map(drop)

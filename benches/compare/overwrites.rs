@@ -90,8 +90,8 @@ async fn run(binary: &str, options: &Options, is_physical: bool) -> Result<[f64;
     Ok([written_kib / puts, (usage::cpu_seconds(pid)? - cpu_before) * 1e6 / puts, peak_mib])
 }
 
-/// Waits until the server has stopped writing. Idle cores do not prove that: Decklog frees space after it has answered a
-/// compaction, and may take little CPU for it.
+/// Waits until the server has stopped writing. Low CPU usage does not prove that: Decklog frees space after it has
+/// responded to a compaction, and may need little CPU to do so.
 pub async fn wait_for_last_write(pid: u32) -> Result<(), String> {
     let started = Instant::now();
     while started.elapsed() < WRITING_LIMIT {

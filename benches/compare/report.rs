@@ -15,7 +15,7 @@ pub const RATE: &str = "/operations_per_second";
 pub const P50: &str = "/latency_us/p50";
 pub const P99: &str = "/latency_us/p99";
 pub const CPU: &str = "/server_cpu_us_per_operation";
-/// The measure of a case that happens once. It has no throughput.
+/// The JSON pointer for a case that yields a single figure, such as a duration or a size, and has no throughput.
 pub const ONCE: &str = "/once";
 
 /// The group of cases that one run measures.
@@ -50,7 +50,7 @@ impl Mode {
         Self::LimitsInMemory,
     ];
 
-    /// The name of its files in benches/results.
+    /// Returns the name of the mode's files in benches/results, without the extension.
     pub fn name(self) -> &'static str {
         match self {
             Self::OneMember => "one-member",
@@ -93,29 +93,29 @@ impl Mode {
 pub struct Case {
     pub name: String,
     pub arguments: Vec<String>,
-    /// The unit of a case that happens once. Empty for a load.
+    /// The unit of a case with a single figure (`ONCE`). Empty for a case that runs a load.
     pub unit: String,
     pub etcd: Vec<Value>,
     pub decklog: Vec<Value>,
     /// Empty without `--baseline`.
     pub baseline: Vec<Value>,
-    /// Empty unless the floor carries this load.
+    /// The results of the minimal server. Empty if it does not run this load.
     pub floor: Vec<Value>,
 }
 
 impl Case {
-    /// A case with a load, and the arguments of the load tool.
+    /// Creates a case that runs the load tool with `arguments`.
     pub fn new(name: &str, arguments: &[&str]) -> Self {
         let arguments = arguments.iter().map(ToString::to_string).collect();
         Self { name: name.to_owned(), arguments, ..Self::default() }
     }
 
-    /// A case that happens once, with a figure in this unit.
+    /// Creates a case that yields a single figure in `unit`.
     pub fn once(name: &str, unit: &str) -> Self {
         Self { name: name.to_owned(), unit: unit.to_owned(), ..Self::default() }
     }
 
-    /// The case with this name. It is added as one that happens once, if it is missing.
+    /// Returns the case called `name`. If it is missing, adds it as a case with a single figure.
     pub fn named<'a>(cases: &'a mut Vec<Self>, name: &str, unit: &str) -> &'a mut Self {
         let index = cases.iter().position(|case| case.name == name).unwrap_or_else(|| {
             cases.push(Self::once(name, unit));
@@ -162,7 +162,8 @@ pub fn spread(samples: &[Value], pointer: &str) -> Spread {
     Spread::of(samples.iter().map(|sample| number(sample, pointer)))
 }
 
-/// The median cost of one server divided by that of another. The range is that of the pairs, and shows the noise of both.
+/// Returns one server's median cost divided by another's. The range is that of the sample-by-sample ratios, so it shows
+/// the noise of both servers.
 pub fn ratios(samples: &[Value], others: &[Value], pointer: &str) -> Spread {
     let median = cost_ratio(spread(samples, pointer).median, spread(others, pointer).median, pointer);
     Spread { median, ..Spread::of(paired_ratios(samples, others, pointer).into_iter()) }
@@ -221,7 +222,7 @@ pub struct Report {
     pub rate: f64,
     /// The date and the machine.
     pub measured: String,
-    /// A caveat that applies only to this run, or nothing.
+    /// A warning that applies only to this run. Empty if there is none.
     pub caveat: String,
     pub etcd_version: String,
     pub cases: Vec<Case>,
@@ -298,7 +299,7 @@ impl Report {
         format!("{whole:#}\n")
     }
 
-    /// It names the version of etcd, if there is a comparison.
+    /// Returns the page title, which includes the etcd version if the mode compares with etcd.
     pub fn title(&self) -> String {
         self.mode.title().replace("etcd", &format!("etcd {}", self.etcd_version))
     }
@@ -307,7 +308,7 @@ impl Report {
     fn draw(&self) -> Result<(), String> {
         let table = format!("# {}\n\n{}", self.title(), table::of(self));
         write(&self.mode.path("md"), &table)?;
-        // Limits have no figures of etcd to draw, and floods have no ratios.
+        // No chart for these modes: limits have no etcd results, and floods have no ratios.
         if matches!(self.mode, Mode::Floods | Mode::Limits | Mode::LimitsInMemory) {
             return Ok(());
         }
@@ -327,7 +328,7 @@ pub fn redraw() -> Result<(), String> {
 /// Writes the tables in README.md and docs/performance.md again from the last results.
 ///
 /// # Errors
-/// A document lacks the place for its table, or a file cannot be read or written.
+/// A document lacks the marker comments for its table, or a file cannot be read or written.
 pub fn write_summary() -> Result<(), String> {
     let reports = last_reports()?;
     write_into(("docs/performance.md", "ratios"), &summary::table(&reports)?)?;
@@ -339,7 +340,7 @@ fn last_reports() -> Result<Vec<Report>, String> {
     modes.map(Report::read).collect()
 }
 
-/// Replaces the text between the two comments that mark the place.
+/// Replaces the text between `<!-- measured: MARKER -->` and `<!-- measured: end -->` in `document` with `table`.
 fn write_into((document, marker): (&str, &str), table: &str) -> Result<(), String> {
     let path = format!("{ROOT}/{document}");
     let text = std::fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))?;

@@ -1,4 +1,4 @@
-//! Members with fresh directories and free loopback ports. A dropped member ends its process.
+//! Runs etcd or Decklog members with fresh directories and free loopback ports. Dropping a member kills its process.
 
 use std::ffi::OsStr;
 use std::io::{Read, Write};
@@ -12,7 +12,7 @@ use crate::launch::{Launch, Process};
 use crate::ports::free_port;
 use crate::{floor, usage};
 
-/// The time limit for the start of a member.
+/// How long to wait for a member to start or to exit.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// With either of these flags, clients use TLS. Health and metrics stay available without TLS for the bench itself.
@@ -29,11 +29,11 @@ pub enum Kind {
     Decklog,
     /// Another build of Decklog, such as the last release.
     Baseline,
-    /// See `floor`. Only some loads run on it.
+    /// The minimal server in module `floor`, which supports only some loads.
     Floor,
 }
 
-/// The paths of the programs.
+/// The paths of the server binaries.
 pub struct Binaries {
     pub etcd: String,
     pub decklog: String,
@@ -42,7 +42,7 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// The program of this kind.
+    /// Returns the path of the binary for `kind`.
     pub fn of(&self, kind: Kind) -> &str {
         match kind {
             Kind::Etcd => &self.etcd,
@@ -52,7 +52,8 @@ impl Binaries {
         }
     }
 
-    /// The order of the kinds in a round. It rotates, so that none always runs on a warm machine.
+    /// Returns the order in which the servers run in a round. The order rotates, so that no server always runs on a
+    /// warm machine.
     pub fn round_order(&self, round: usize) -> Vec<Kind> {
         let mut kinds = vec![Kind::Etcd, Kind::Decklog];
         kinds.extend(self.baseline.is_some().then_some(Kind::Baseline));
@@ -61,7 +62,7 @@ impl Binaries {
         kinds
     }
 
-    /// Like `round_order`, with the floor in second place if it is wanted.
+    /// Returns the order in which the servers run in a round, with the minimal server second if `has_floor` is set.
     pub fn round_order_with(&self, has_floor: bool, round: usize) -> Vec<Kind> {
         let mut kinds = self.round_order(round);
         if has_floor {
@@ -70,7 +71,7 @@ impl Binaries {
         kinds
     }
 
-    /// Like `Cluster::start`, also for the floor.
+    /// Starts `size` members of `kind`, and waits until all are healthy. `flags` is ignored for the minimal server.
     ///
     /// # Errors
     /// A member does not serve in time.
@@ -134,7 +135,7 @@ pub struct Cluster {
 }
 
 /// # Errors
-/// The program is not installed. The message says how to fetch `package`, which has it.
+/// The binary is not installed. The message explains how to fetch `package`, which contains it.
 pub fn find_binary(name: &str, package: &str) -> Result<String, String> {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")? + "/.cache"));
@@ -149,7 +150,7 @@ pub fn find_binary(name: &str, package: &str) -> Result<String, String> {
     })?)
 }
 
-/// Members run in their own directories, so the path of a program must be absolute. A plain name stays as it is.
+/// Makes a binary's path absolute, because members run in their own directories. A name without a slash is unchanged.
 ///
 /// # Errors
 /// There is no working directory.
@@ -160,10 +161,10 @@ pub fn absolute(binary: String) -> Result<String, String> {
     Ok(std::path::absolute(binary).map_err(|error| error.to_string())?.display().to_string())
 }
 
-/// The version of an etcd program, such as "3.7.1".
+/// Returns the version of an etcd binary, such as "3.7.1".
 ///
 /// # Errors
-/// The program does not run, or tells no version.
+/// The binary does not run, or prints no version.
 pub fn etcd_version(binary: &str) -> Result<String, String> {
     version(binary, "etcd Version: ")
 }
@@ -193,7 +194,8 @@ impl Member {
         Ok(Self { process: None, http_port: settings.client_port, settings, machine, endpoint })
     }
 
-    /// Moves health and metrics to their own port. The others then serve only gRPC, which saves etcd much CPU with TLS.
+    /// Moves health and metrics to a separate port. The client ports then serve only gRPC, which saves etcd much CPU
+    /// with TLS.
     pub fn separate_http_port(&mut self) {
         self.http_port = free_port();
         self.settings
@@ -206,15 +208,15 @@ impl Member {
         self.process = Some(self.settings.spawn_with(self.machine.command(&self.settings.program)));
     }
 
-    /// Ends the process with SIGKILL.
+    /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
         self.process = None;
     }
 
-    /// Ends the process with SIGTERM, and waits for its end.
+    /// Sends SIGTERM, and waits for the process to exit.
     ///
     /// # Errors
-    /// The process does not end in time.
+    /// The process does not exit in time.
     pub async fn terminate(&mut self) -> Result<(), String> {
         let mut process = self.process.take().ok_or("the member was not started")?;
         process.signal("TERM");
@@ -235,11 +237,11 @@ impl Member {
         Ok(())
     }
 
-    /// Kills the process, and starts it in a cgroup with this many MiB. Its files and its program leave the page cache
-    /// first, because a cgroup does not count the pages that others have loaded.
+    /// Kills the process, and restarts it in a cgroup limited to `mib` MiB. Its data files and binary are first evicted
+    /// from the page cache, because a cgroup is not charged for pages that were loaded outside it.
     ///
     /// # Errors
-    /// The process ends, or does not serve in time.
+    /// The process exits, or does not serve in time.
     pub async fn restart_limited(&mut self, mib: u32) -> Result<(), String> {
         self.kill();
         for path in [&self.settings.data_dir(), &self.settings.program] {
@@ -293,7 +295,7 @@ impl Member {
     }
 
     /// # Errors
-    /// The process ends, or does not serve in time.
+    /// The process exits, or does not serve in time.
     pub async fn wait_until_healthy(&mut self) -> Result<(), String> {
         let started = Instant::now();
         while !self.is_healthy() {
@@ -307,7 +309,7 @@ impl Member {
     }
 
     fn is_healthy(&self) -> bool {
-        // The floor speaks only gRPC, and listens when it is ready.
+        // The minimal server has no HTTP health endpoint, and listens only once it is ready.
         if self.settings.more_flags.iter().any(|arg| arg == floor::FLAG) {
             return TcpStream::connect(("127.0.0.1", self.settings.client_port)).is_ok();
         }
@@ -315,7 +317,7 @@ impl Member {
     }
 
     /// # Errors
-    /// The process has ended.
+    /// The process has exited.
     pub fn check_running(&mut self) -> Result<(), String> {
         let process = self.process.as_mut().ok_or("the member was not started")?;
         let Some(status) = process.status() else { return Ok(()) };
@@ -339,7 +341,7 @@ impl Cluster {
         Self::start_on(Machine::Shared, binary, size, extra_flags).await
     }
 
-    /// Like `start`, with each member on such a machine.
+    /// Starts `size` members on the given kind of machine, and waits until all are healthy.
     ///
     /// # Errors
     /// A member does not serve in time.
@@ -352,7 +354,7 @@ impl Cluster {
         Self::prepare(machine, binary, size, extra_flags)?.launch().await
     }
 
-    /// Like `start_on`, but the members are still stopped.
+    /// Creates the directories and settings of `size` members, without starting them.
     ///
     /// # Errors
     /// A directory cannot be created.

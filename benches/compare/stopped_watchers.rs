@@ -10,7 +10,8 @@ use tonic::Status;
 
 use crate::client;
 
-/// The watchers run on their own thread. It ignores its sockets until it receives the last revision to read.
+/// Watchers on a dedicated thread, which does not read from its sockets until `resume` sends it the last revision to
+/// read.
 pub struct StoppedWatchers {
     last_revision_sender: SyncSender<i64>,
     thread: JoinHandle<Result<(), String>>,
@@ -75,7 +76,8 @@ async fn read_all(
     Ok(())
 }
 
-/// Each revision has exactly one event in this test.
+/// Reads the events of revisions `from` to `to`, and checks their order. Each revision has exactly one event in this
+/// benchmark.
 async fn read(mut stream: tonic::Streaming<pb::WatchResponse>, from: i64, to: i64) -> Result<(), String> {
     let mut next = from;
     while next <= to {

@@ -1,4 +1,4 @@
-//! Compares memory, disk space and restart of one member with a full store, and of one of etcd.
+//! Compares the memory, disk space and restart time of a single Decklog or etcd member with a full store.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use crate::report::Case;
 use crate::servers::{Binaries, Cluster, Member};
 use crate::usage;
 
-/// More than the bench ever writes.
+/// A backend quota of 16 GiB, which is more than any benchmark writes.
 pub const QUOTA: &str = "--quota-backend-bytes=17179869184";
 
 /// The measured figures and their units.
@@ -29,7 +29,7 @@ const CASES: [(&str, &str); 9] = [
     ("CPU per random 500-key page", "us"),
     ("CPU per random 500-key page at an older revision", "us"),
 ];
-/// Reads random pages in sequence.
+/// The `decklog bench` arguments for reading random pages, one at a time.
 const PAGES: [&str; 7] = ["range-many", "--limit", "500", "--clients", "1", "--connections", "1"];
 const READERS: usize = 10;
 const READING_LIMIT: Duration = Duration::from_secs(300);

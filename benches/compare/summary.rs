@@ -8,7 +8,7 @@ use crate::report::Mode::{
 };
 use crate::report::{Case, MEASURES, Mode, ONCE, P50, P99, RATE, Report};
 
-/// The name of a row, its report, the beginning of its case's name, and the JSON pointer to its figure.
+/// A table row: its name, the mode of its report, a prefix of its case's name, and the JSON pointer to its figure.
 type Row = (&'static str, Mode, &'static str, &'static str);
 
 /// The rows in the README.

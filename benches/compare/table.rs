@@ -50,7 +50,7 @@ pub fn of(report: &Report) -> String {
     format!("{caveat}Measured: {}. {tables}{}{}", report.measured, floor(report), baseline(report))
 }
 
-/// Says what the figures of a table are. `length` describes a round.
+/// Describes the rounds behind a table's figures. `length` is the duration of a round, such as " of 20 s", or empty.
 fn rounds(report: &Report, length: &str) -> String {
     match report.rounds {
         1 => format!("One round{length}"),
@@ -70,7 +70,7 @@ fn loads(report: &Report) -> String {
     text
 }
 
-/// Nothing if the body is empty.
+/// Returns `head` followed by `body`, or an empty string if `body` is empty.
 fn with_heading(head: &str, body: &str) -> String {
     if body.is_empty() { String::new() } else { format!("{head}{body}") }
 }
@@ -88,7 +88,8 @@ fn comparison(report: &Report, pointer: &str) -> String {
     )
 }
 
-/// Exact ratios, because two builds often differ by only a few percent.
+/// Formats the comparison with the baseline build. It shows exact ratios, because two builds often differ by only a few
+/// percent.
 fn baseline(report: &Report) -> String {
     let mut rows = String::new();
     for case in report.cases.iter().filter(|case| !case.baseline.is_empty()) {
@@ -106,7 +107,7 @@ fn baseline(report: &Report) -> String {
     with_heading(head, &rows)
 }
 
-/// The CPU of the cases that the floor has carried, too.
+/// Formats the CPU comparison for the cases that also ran on the minimal server.
 fn floor(report: &Report) -> String {
     let rows = report.cases.iter().filter(|case| !case.floor.is_empty()).map(|case| {
         let pointer = if case.unit.is_empty() { CPU } else { ONCE };

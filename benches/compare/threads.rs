@@ -59,7 +59,7 @@ impl Threads {
             total.cpu_seconds += now.cpu_seconds - then.cpu_seconds;
             total.wake_ups += now.wake_ups - then.wake_ups;
         }
-        // This is only larger if a busy thread has exited.
+        // The processes' CPU time exceeds the sum over their threads only if a busy thread has exited.
         let processes = self.process_seconds.iter().zip(&before.process_seconds);
         let at_least: f64 = processes.map(|(now, then)| now - then - ROUNDING_SECONDS).sum();
         let seconds = (self.read_at - before.read_at).as_secs_f64();

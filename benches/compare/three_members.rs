@@ -1,5 +1,6 @@
-//! Compares three members with three of etcd, with the same heartbeats and election timeouts. The load goes to the
-//! leader, to a follower or to all. Other cases measure a failover, and a new member that joins a full store.
+//! Compares three-member clusters of Decklog and etcd, with the same heartbeat interval and election timeout. The load
+//! goes to the leader, to a follower or to all members. Other cases measure a failover, and a new member that joins a
+//! cluster with a full store.
 
 use std::time::{Duration, Instant};
 
@@ -13,8 +14,8 @@ use crate::options::Options;
 use crate::report::Case;
 use crate::servers::{Binaries, Cluster, Machine, Member};
 
-/// Flags of both servers. kubeadm sets this snapshot count, too. With etcd's default of 100 000, a new member would
-/// receive the log instead of a snapshot.
+/// Flags for both servers. kubeadm sets the same snapshot count. With etcd's default of 100 000, a new member would
+/// receive the raft log instead of a snapshot.
 pub const FLAGS: &[&str] = &["--heartbeat-interval=100", "--election-timeout=1000", "--snapshot-count=10000"];
 
 #[derive(Clone, Copy)]
@@ -56,10 +57,9 @@ const CASES: &[(&str, &[&str], LoadTarget)] = &[
 ];
 
 const FAILOVER: &str = "failover time, leader killed";
-/// SIGSTOP freezes the leader, and closes no connection. As after a failure of its network, the others only miss its
-/// heartbeats.
+/// The case in which SIGSTOP freezes the leader without closing its connections. As after a network failure, the
+/// followers only notice missing heartbeats.
 const UNRESPONSIVE: &str = "failover time, leader unresponsive";
-/// The time limit for one join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
@@ -81,7 +81,7 @@ pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Cas
         }
     }
     let joining = format!("new member catch-up time, {} keys", figure(options.keys as f64));
-    // There are two parts, so that each kind is first in one of them.
+    // Split the repetitions into two parts, so that each server runs first in one of them.
     for part in 0..2 {
         let of_part = |all: usize| (all + 1 - part) / 2;
         for kind in binaries.round_order(part) {
@@ -116,7 +116,8 @@ fn milliseconds(took: Duration) -> Value {
     json!({"once": took.as_secs_f64() * 1e3})
 }
 
-/// Sends a signal to the leader, and measures the pause. Then it kills and restarts that member, and repeats all this.
+/// Sends `signal` to the leader, measures the time until a write succeeds, and then kills and restarts that member.
+/// Repeats this `kills` times.
 async fn failover(binary: &str, signal: &str, kills: usize) -> Result<Vec<Duration>, String> {
     let mut cluster = Cluster::start(binary, 3, FLAGS).await?;
     let mut results = Vec::new();
@@ -127,7 +128,7 @@ async fn failover(binary: &str, signal: &str, kills: usize) -> Result<Vec<Durati
         let channels = survivors.iter().map(|index| client::channel(&endpoints[*index]));
         let channels = channels.collect::<Result<Vec<_>, _>>()?;
         for channel in &channels {
-            // This connects, and checks that the member serves.
+            // This put opens the connection before the measurement, and checks that the member serves.
             client::put(channel.clone(), "before").await.map_err(|status| status.to_string())?;
         }
         let started = Instant::now();
@@ -159,8 +160,9 @@ async fn join(binary: &str, keys: u64, times: usize) -> Result<Vec<Duration>, St
     Ok(results)
 }
 
-/// etcd 3.7.1 does not advance its applied index when it installs a snapshot. Until the next entry arrives, a new member
-/// rejects its own startup proposal with "too many requests", so it may never serve in an idle cluster.
+/// Writes periodically until a put fails, and returns the error. The writes are needed because etcd 3.7.1 does not
+/// advance its applied index when it installs a snapshot. Until the next entry arrives, a new member rejects its own
+/// startup proposal with "too many requests", so it may never serve in an idle cluster.
 async fn keep_writing(leader: &Channel) -> String {
     loop {
         tokio::time::sleep(WRITE_INTERVAL).await;
@@ -175,8 +177,9 @@ pub async fn leader_of(cluster: &Cluster) -> Result<Channel, String> {
     client::channel(&endpoints[client::leader(&endpoints).await?])
 }
 
-/// A learner joins a full cluster and catches up to the leader's revision at its start. Then it is removed. Returns the
-/// time and the member. The caller drops the member, because ending it and deleting its data takes time.
+/// Adds a learner to a filled cluster, waits until it reaches the revision that the leader had beforehand, and removes
+/// it. Returns the catch-up time and the member. The caller drops the member, because killing it and deleting its data
+/// takes time.
 pub async fn join_once(
     (cluster, leader): (&Cluster, &Channel),
     keys: u64,

@@ -24,7 +24,7 @@ pub fn environment(binary: &str) -> Result<String, String> {
     let models = cpus.lines().filter_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let models: Vec<&str> = models.map(|(_, model)| model).collect();
     let load = read("/proc/loadavg")?;
-    // deploy/optimize.sh has this folder.
+    // deploy/optimize.sh puts its build into a directory with this name.
     let build = if binary.contains("/optimized/") { "shipped build" } else { "plain build" };
     let version = crate::servers::version(binary, "Git SHA: decklog ")?;
     Ok(format!(
@@ -57,30 +57,31 @@ pub fn busy_times() -> Result<(f64, f64), String> {
     Ok((all - idle - iowait, all))
 }
 
-/// The share of the cores that was not idle since these times.
+/// Returns the CPU utilization, from 0 to 1, since an earlier result of `busy_times`.
 pub fn busy_since((busy, all): (f64, f64)) -> Result<f64, String> {
     let (busy_now, all_now) = busy_times()?;
     Ok((busy_now - busy) / (all_now - all))
 }
 
-/// The share of the cores that the host has taken since these times.
+/// Returns the share of CPU time that the hypervisor has taken since an earlier result of `cpu_times`.
 pub fn steal_since((steal, all): (f64, f64)) -> Result<f64, String> {
     let (steal_now, all_now) = cpu_times()?;
     Ok((steal_now - steal) / (all_now - all))
 }
 
-/// The page cache that the process has dirtied, in whole folios. It shows whether the process writes, but only
-/// `device` shows how much.
+/// Returns the bytes of page cache that the process has dirtied, counted in whole folios. This shows whether the
+/// process is writing, but only `device::written_bytes` shows how much.
 pub fn dirtied_bytes(pid: u32) -> Result<u64, String> {
     let text = read(&format!("/proc/{pid}/io"))?;
     let bytes = text.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
     bytes.ok_or_else(|| format!("/proc/{pid}/io has no write_bytes"))
 }
 
-/// The CPU time of the process since its start, including ended threads.
+/// Returns the total CPU time of the process, including threads that have exited.
 pub fn cpu_seconds(pid: u32) -> Result<f64, String> {
     let text = read(&format!("/proc/{pid}/stat"))?;
-    // The name may contain anything, so the fields count from behind it. User and system time are fields 14 and 15.
+    // The process name may contain any character, so count fields from its closing parenthesis. User and system time
+    // are fields 14 and 15.
     let (_, fields) = text.rsplit_once(')').ok_or("/proc/PID/stat has no process name")?;
     let times = fields.split_whitespace().skip(11).take(2).map(str::parse::<f64>);
     let ticks = times.sum::<Result<f64, _>>().map_err(|error| error.to_string())?;

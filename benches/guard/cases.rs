@@ -1,4 +1,5 @@
-//! The counted hot paths. They run in turn under valgrind, most of them over one store of 100 000 keys.
+//! The hot paths whose instructions are counted. They run one after another under valgrind, most of them on one store
+//! of 100 000 keys.
 
 mod consensus;
 mod machine;
@@ -22,7 +23,7 @@ use crate::counter::Counter;
 const KEYS: usize = 100_000;
 const VALUE_BYTES: usize = 200;
 
-/// The same allocator as in the server.
+/// Uses the server's allocator, so that allocations cost as many instructions as in the server.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -49,7 +50,7 @@ pub fn put(number: usize) -> PutRequest {
     PutRequest { key: key(number), value: vec![b'v'; VALUE_BYTES].into(), ..PutRequest::default() }
 }
 
-/// Numbers of distant keys. Up to `KEYS` of them are distinct.
+/// Returns `count` key numbers that are spread across the store. Any `KEYS` consecutive results are distinct.
 fn scattered(count: usize, from: usize) -> impl Iterator<Item = usize> {
     (from..from + count).map(|number| number * 7919 % KEYS)
 }
@@ -58,7 +59,7 @@ fn context() -> Context<'static> {
     Context::from_waker(Waker::noop())
 }
 
-/// The result of a future that is ready at once.
+/// Polls a future once and returns its output. Panics if the future is not ready.
 fn poll_ready<F: Future>(future: F) -> F::Output {
     match pin!(future).poll(&mut context()) {
         Poll::Ready(outcome) => outcome,

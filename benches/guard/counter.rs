@@ -1,4 +1,5 @@
-//! The two functions that `valgrind.rs` names to valgrind, and the printed line for each counted case.
+//! Marks the code whose instructions valgrind counts, and prints a line for each counted case. The options in
+//! `valgrind.rs` refer to `guard_counted` and `guard_case` by name.
 
 use std::hint::black_box;
 
@@ -6,19 +7,19 @@ use std::hint::black_box;
 #[inline(never)]
 fn guard_counted(work: &mut dyn FnMut()) {
     work();
-    // Without this, the compiler would turn the call into a jump.
+    // Prevents a tail call, which would compile `work()` to a jump.
     black_box(());
 }
 
-/// When this function returns, valgrind writes the count and starts again from zero. It accepts only one of these two
-/// commands per function name, so there are two functions.
+/// When this function returns, valgrind dumps the count and resets it to zero. It is separate from `guard_counted`,
+/// because valgrind accepts only one of `--toggle-collect` and `--dump-after` per function name.
 #[inline(never)]
 fn guard_case(work: &mut dyn FnMut()) {
     guard_counted(work);
     black_box(());
 }
 
-/// The counted cases. All cases run, because each depends on the data of those before it.
+/// Selects the cases to count. Uncounted cases still run, because each case depends on the data of earlier ones.
 pub enum Counter {
     All,
     Only(String),

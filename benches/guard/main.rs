@@ -1,16 +1,17 @@
 //! Guards the hot paths: valgrind counts their instructions, and a committed baseline limits them. Unlike times, counts
 //! do not depend on the load of the machine. docs/internals/testing.md explains what to do after a failure.
 //!
-//! The bench has the profile of the gate's tests, so that nothing is built twice. The counts show a worse algorithm, and
-//! extra copies and allocations. They miss regressions in fully optimized code, waiting, system calls, and sled's writes.
+//! The benchmark uses the cargo profile of the gate's tests, so that nothing is built twice. The counts reveal a worse
+//! algorithm, and extra copies and allocations. They miss regressions in fully optimized code, waiting, system calls,
+//! and sled's writes.
 //!
 //! ```sh
 //! guard() { cargo --config .cargo/optimized.toml test --bench guard -- "$@"; }
-//! guard                       # compares
-//! guard --write               # renews the baseline
-//! guard --profile apply-put   # where the instructions of one case are
-//! guard --whole-put PROGRAM   # a whole put and a whole get in another build
-//! guard --counts PROGRAM      # prints all counts; `.ci/nightly linking` compares those of two builds
+//! guard                       # compares the counts with the baseline
+//! guard --write               # updates the baseline
+//! guard --profile apply-put   # shows where one case spends its instructions
+//! guard --whole-put BINARY    # counts an end-to-end put and get in another build
+//! guard --counts BINARY       # prints all counts; `.ci/nightly linking` compares those of two builds
 //! ```
 
 mod cases;
@@ -30,7 +31,8 @@ use std::process::{Command, ExitCode};
 use counter::Counter;
 use decklog::bench::baseline::{Baseline, Count};
 
-/// Arguments of the program under valgrind. The case, if any, and a directory follow.
+/// The flags with which this binary reruns itself under valgrind. `ALL` is followed by a directory, and `ONLY` by a
+/// case name and a directory.
 const ALL: &str = "--count-all";
 const ONLY: &str = "--count-only";
 
@@ -117,7 +119,7 @@ fn counts() -> Result<Vec<Count>, String> {
     counts_with(Path::new(env!("CARGO_BIN_EXE_decklog")))
 }
 
-/// The cases of this program, and whole calls in `server`.
+/// Counts the cases in this binary, and the end-to-end calls in the binary `server`.
 fn counts_with(server: &Path) -> Result<Vec<Count>, String> {
     let mut counts = valgrind::count(&[ALL], directory()?.path())?;
     counts.extend(whole_call::count(server)?);

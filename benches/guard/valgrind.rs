@@ -1,4 +1,4 @@
-//! Runs this program again under valgrind's callgrind, and reads the counts.
+//! Reruns the benchmark binary under valgrind's callgrind, and reads the instruction counts.
 
 use std::fs;
 use std::path::Path;
@@ -6,18 +6,21 @@ use std::process::{Command, Stdio};
 
 use decklog::bench::baseline::Count;
 
-/// Fixes settings that would change the counts between machines or runs. No other variable except PATH is passed on.
+/// Environment variables that make the counts reproducible across machines and runs. No other variable except PATH is
+/// passed on.
 const ENVIRONMENT: [(&str, &str); 2] = [
-    // Otherwise glibc copies and compares by the processor. The remaining instructions exist on every x86-64.
+    // Stops glibc from choosing its copy and compare routines by CPU model. The remaining instructions exist on every
+    // x86-64.
     (
         "GLIBC_TUNABLES",
         "glibc.cpu.hwcaps=-AVX2,-AVX_Fast_Unaligned_Load,-AVX512F,-AVX512VL,-ERMS,-FSRM,-SSE4_1,-SSE4_2,-SSSE3",
     ),
-    // Otherwise the allocator returns memory by the clock.
+    // Stops the allocator from returning memory to the system on a timer.
     ("MIMALLOC_PURGE_DELAY", "-1"),
 ];
 
-/// Runs this program with the arguments and a work directory. Returns one count for each line that it prints.
+/// Runs the benchmark binary under valgrind, with `arguments` and a work directory. Returns one count for each line
+/// that it prints.
 ///
 /// # Errors
 /// Valgrind is missing, or a case fails.
@@ -36,12 +39,12 @@ pub fn count(arguments: &[&str], directory: &Path) -> Result<Vec<Count>, String>
 /// Writes the input of `callgrind_annotate` to `out`. Returns whether anything was counted.
 ///
 /// # Errors
-/// The same as those of `count`.
+/// Valgrind is missing, or a case fails.
 pub fn profile(out: &Path, arguments: &[&str], directory: &Path) -> Result<bool, String> {
     Ok(!run(&[], out, arguments, directory)?.is_empty())
 }
 
-/// Valgrind without further options and the program. It writes its counts to `out`.
+/// Returns a valgrind command that writes its counts to `out`. The caller adds further options and the binary.
 pub fn command(out: &Path) -> Command {
     let mut command = Command::new("valgrind");
     command.args(["--tool=callgrind", "--quiet"]).arg(format!("--callgrind-out-file={}", out.display()));
@@ -66,7 +69,8 @@ fn run(options: &[&str], out: &Path, arguments: &[&str], directory: &Path) -> Re
     String::from_utf8(output.stdout).map_err(|error| format!("the output of the cases is not UTF-8: {error}"))
 }
 
-/// Each part of the file has a line with its sum. The last part is the end of the program and does not count.
+/// Returns the total of each part that `--dump-after` wrote to callgrind's output. The last part is written at process
+/// exit, and is skipped.
 fn totals(counted: &str) -> Result<Vec<u64>, String> {
     let parts = counted.split("\npart: ").filter(|part| part.contains("\ndesc: Trigger: --dump-after"));
     let total = |part: &str| {
@@ -77,7 +81,7 @@ fn totals(counted: &str) -> Result<Vec<u64>, String> {
     parts.map(total).collect()
 }
 
-/// `line` has the name of the case and its number of operations.
+/// Computes the instructions per operation. `line` holds the name of the case and its number of operations.
 fn count_of_case(line: &str, total: u64) -> Result<Count, String> {
     let (case, operations) = line.split_once(' ').ok_or_else(|| format!("invalid line of a case: {line}"))?;
     let operations: u64 =

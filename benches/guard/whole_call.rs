@@ -1,5 +1,6 @@
-//! Counts a whole put and a whole get in the real program, with all its threads. A call lasts from the bytes of the request to
-//! those of the answer. Two runs differ only in their number of such calls, so start and stop cancel out.
+//! Counts the instructions of an end-to-end put and get in the real server binary, on all its threads, from the
+//! request's bytes to the response's bytes. Two runs differ only in their number of calls, so startup and shutdown
+//! cancel out.
 
 use std::error::Error;
 use std::io::{Read, Write};
@@ -14,11 +15,11 @@ use prost::Message;
 use crate::launch::Launch;
 use crate::{cases, valgrind};
 
-/// The calls of the first run. Each other run adds `COUNTED` of one kind.
+/// The calls of the reference run. Each other run adds `COUNTED` puts or gets.
 const REFERENCE: Calls = Calls { puts: 200, gets: 200 };
 const COUNTED: u32 = 1000;
-/// Long intervals keep timers out of the count. The store is written at the stop. The advertised URL is fixed,
-/// because the ids in each response are derived from it, and their encoded length varies.
+/// Long intervals keep timers out of the count, and the store is only written at shutdown. The advertised URL is fixed,
+/// because the IDs in each response are derived from it, and their encoded length varies.
 const FLAGS: [&str; 7] = [
     "--name=default",
     "--initial-advertise-peer-urls=http://localhost:2380",
@@ -68,8 +69,8 @@ pub fn count(binary: &Path) -> Result<Vec<Count>, String> {
 fn total(launch: &Launch, calls: Calls) -> Result<u64, Box<dyn Error>> {
     let out = launch.folder.path().join("counts");
     let mut command = valgrind::command(&out);
-    // At its start, sled's threads spin while one of them initializes a value. Valgrind runs one thread at a time, so
-    // without fair turns a spinning thread can starve that one.
+    // At startup, sled's threads spin while one of them initializes a value. Valgrind runs one thread at a time, so
+    // without fair scheduling a spinning thread can starve the initializing thread.
     command.args(["--toggle-collect=*sled::lazy*", "--collect-atstart=yes", "--fair-sched=yes"]);
     command.arg(&launch.program);
     let mut server = launch.spawn_with(command);
@@ -85,7 +86,7 @@ fn total(launch: &Launch, calls: Calls) -> Result<u64, Box<dyn Error>> {
     };
     socket.set_read_timeout(Some(START_LIMIT))?;
     socket.write_all(&[&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, &[])].concat())?;
-    // The answers together exceed the first window of the connection.
+    // The responses together exceed the connection's initial flow-control window.
     socket.write_all(&frame(WINDOW_UPDATE, 0, 0, &(1_u32 << 30).to_be_bytes()))?;
     for number in 0..calls.puts {
         call(&mut socket, "Put", number == 0, number, &cases::put(number as usize))?;
@@ -109,7 +110,7 @@ fn total(launch: &Launch, calls: Calls) -> Result<u64, Box<dyn Error>> {
         .parse()?)
 }
 
-/// Sends a request in one write, and waits for its answer. A client library would split its writes by chance.
+/// Sends a request in one write, and waits for its response. A client library would split its writes unpredictably.
 fn call(
     socket: &mut TcpStream,
     method: &str,

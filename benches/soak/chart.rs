@@ -1,17 +1,17 @@
-//! Draws the levels of a run as SVG: a panel for each measure, and a line for each member.
+//! Draws the members' resource usage during a run as SVG, with a panel for each measure and a line for each member.
 
 use std::fs;
 use std::path::Path;
 
 use crate::level::{Level, MIB};
 
-/// They are readable on light and dark backgrounds.
+/// One line colour per member, readable on light and dark backgrounds.
 const COLOURS: [&str; 3] = ["#2f81c7", "#3fa66a", "#c77b2f"];
 const GREY: &str = "#7d8590";
 const LEFT: f64 = 44.0;
 const WIDTH: f64 = 680.0;
 const TOP: f64 = 22.0;
-/// The height of a panel, and the room above it for its title.
+/// The height of a panel, and of the space above it for its title.
 const PLOT: f64 = 64.0;
 const TITLE: f64 = 28.0;
 
@@ -26,7 +26,7 @@ const MEASURES: [(&str, Measure); 5] = [
 
 #[derive(Default)]
 pub struct Curves {
-    /// For each step, the level of each member.
+    /// For each step, the resource usage of each member.
     steps: Vec<Vec<Level>>,
     /// The first step and the name of each phase.
     phases: Vec<(usize, String)>,
@@ -67,7 +67,7 @@ impl Curves {
         LEFT + WIDTH * step as f64 / (self.steps.len() - 1) as f64
     }
 
-    /// Its scale begins at 0, which is at the height `bottom`.
+    /// Draws the panel for one measure. Its scale starts at 0, at the y coordinate `bottom`.
     fn panel(&self, title: &str, measure: Measure, bottom: f64) -> String {
         let highest = (self.steps.iter().flatten().map(measure).fold(1.0, f64::max) / 10.0).ceil() * 10.0;
         let (top, label) = (bottom - PLOT, LEFT - 6.0);

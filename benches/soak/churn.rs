@@ -1,5 +1,6 @@
-//! Three members under each kind of churn in turn. After each twentieth of a kind, the clients pause, ten minutes pass before
-//! and after a compaction, and the level of each member is taken.
+//! Checks that three members leak nothing under each kind of churn. Each kind runs in 20 steps. After each step, the
+//! clients pause, the clock advances ten minutes before and after a compaction, and each member's resource usage
+//! (`Level`) is sampled.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,11 +18,12 @@ use crate::operations::{Client, Kind, watch_rare_keys};
 use crate::{POLL_INTERVAL, retry, setting};
 
 const STEPS: u64 = 20;
-/// The steps of each kind before the first level is taken. They fill the caches and the backup's window.
+/// The number of steps of each kind that run before the reference sample. They fill the caches and the backup's
+/// retention window.
 const WARM_UP_STEPS: u64 = 2;
-/// Of each sort: lasting and passing.
+/// The number of long-lived clients. Each step also creates this many short-lived clients.
 const CLIENTS: u64 = 120;
-/// Longer than a token or a cached block lives without use.
+/// How far the clock advances around a compaction: longer than an unused auth token or cached block lives.
 const PAUSE_SECONDS: u64 = 600;
 /// Growth is measured between the means of this many steps at the beginning and at the end.
 const COMPARED_STEPS: usize = 5;
@@ -30,7 +32,7 @@ struct Churn {
     members: Members,
     long_lived: Vec<Client>,
     operations: u64,
-    /// No number is used twice, so no key is.
+    /// The number of the next operation. Numbers are never reused, so every key is new.
     next_number: u64,
 }
 
@@ -108,7 +110,8 @@ async fn members_leak_nothing_under_churn() {
 }
 
 impl Churn {
-    /// Half of the clients keep their connections and streams through all steps, as an API server does.
+    /// Creates the long-lived half of the clients, which keep their connections and streams through all steps, as
+    /// kube-apiserver does.
     fn new(members: Members) -> Self {
         let long_lived = clients(&members, Client::long_lived);
         Self {
@@ -141,16 +144,17 @@ impl Churn {
     }
 }
 
-/// Resident memory also has the pages that the allocator uses only in part. For a million leases or watchers, the
-/// limit is under 6 bytes for each, so a forgotten id exceeds it. A step of keys builds and frees a large index, which
-/// leaves up to 10 MiB more of such pages. That limit is 22 bytes for each key, and thus still less than one key.
+/// Returns the allowed memory growth for one kind of churn. Resident memory includes pages that the allocator uses only
+/// in part, so some growth is normal. For a million leases or watchers, the limit is under 6 bytes each, so a leaked ID
+/// exceeds it. A step of key churn builds and frees a large index, which leaves up to 10 MiB more of partly used pages.
+/// The limit for keys is 22 bytes each, which is still less than one leaked key.
 fn max_growth(kind: Kind) -> u64 {
     if kind == Kind::Keys { 16 * MIB } else { 4 * MIB }
 }
 
 /// The bytes by which the memory of a member has grown from the first steps to the last.
 fn growth(levels: &[Vec<Level>], member: usize) -> i64 {
-    // The daily check of the rows takes 20 MiB for a moment, so the highest level does not count.
+    // The daily verification of the store's rows briefly takes 20 MiB, so ignore the highest sample.
     let mean = |steps: &[Vec<Level>]| {
         let memory = steps.iter().map(|step| step[member].memory);
         (memory.clone().sum::<u64>() - memory.max().unwrap_or(0)) / (steps.len() as u64 - 1)
@@ -159,7 +163,7 @@ fn growth(levels: &[Vec<Level>], member: usize) -> i64 {
     mean(last).cast_signed() - mean(first).cast_signed()
 }
 
-/// Those of one member share a connection.
+/// Creates `CLIENTS` clients, spread over the members. The clients of one member share a connection.
 fn clients(members: &Members, new: fn(Channel, Dialer) -> Client) -> Vec<Client> {
     let channels: Vec<_> = members.all().map(|member| members.connect(member)).collect();
     let of = |member: usize| new(channels[member].clone(), members.dialer(member));

@@ -1,4 +1,5 @@
-//! The clock of the members, which a test moves ahead. `clock.c` reads it inside their processes.
+//! A clock that tests can advance for all members. `clock.c` is preloaded into each member, and reads the offset from a
+//! file.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -26,7 +27,7 @@ impl FastClock {
         clock
     }
 
-    /// A command whose process has this clock.
+    /// Returns a command whose process uses this clock.
     pub fn command(&self, binary: &Path) -> Command {
         let mut command = Command::new(binary);
         command
@@ -35,7 +36,7 @@ impl FastClock {
         command
     }
 
-    /// Calls that are open during a large step time out.
+    /// Advances the clock by `seconds`. Calls that are in flight during a large jump time out.
     pub fn advance(&self, seconds: u64) {
         let ahead = self.seconds_ahead.fetch_add(seconds, Ordering::Relaxed) + seconds;
         self.file.write_all_at(&ahead.to_ne_bytes(), 0).expect("the file is written");

@@ -1,4 +1,4 @@
-//! What a member holds at one moment, as the kernel counts it.
+//! Samples a member's resource usage as the kernel reports it. One sample is called a `Level`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -8,13 +8,13 @@ pub const MIB: u64 = 1 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Level {
-    /// Resident bytes, without the pages of the program.
+    /// Anonymous resident bytes, which exclude the pages of the binary.
     pub memory: u64,
-    /// The most resident bytes since the start, with those pages.
+    /// Peak resident bytes since startup, including the pages of the binary.
     pub peak_memory: u64,
     pub threads: u64,
     pub descriptors: u64,
-    /// In its data directory, its audit log and the backup.
+    /// The number of files and directories in the member's data directory, its audit log and the backup.
     pub files: u64,
     pub disk_bytes: u64,
 }
@@ -38,8 +38,8 @@ impl Level {
         }
     }
 
-    /// The margins cover what varies in a healthy member: free pages of the allocator, idle threads, the file that is
-    /// being replaced, and the segments of the log and of sled.
+    /// Checks that usage has not grown much beyond `first`. The margins cover what varies in a healthy member: the
+    /// allocator's free pages, idle threads, a file that is being replaced, and the segments of the WAL and of sled.
     pub fn check_near(self, first: Self) -> Result<(), String> {
         let is_near = self.memory <= first.memory + 16 * MIB
             && self.threads <= first.threads + 4
@@ -62,7 +62,8 @@ impl std::fmt::Display for Level {
     }
 }
 
-/// Their number and their bytes on the disk. Folders count, too, because they also take inodes. Files may vanish meanwhile.
+/// Returns the number of files below `dir`, and their bytes on disk. Directories count as files, because they also take
+/// inodes. Files that vanish during the scan are tolerated.
 fn files_below(dir: &Path) -> (u64, u64) {
     fs::read_dir(dir).into_iter().flatten().flatten().fold((0, 0), |(files, bytes), entry| {
         let (inner_files, inner_bytes) = files_below(&entry.path());

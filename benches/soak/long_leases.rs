@@ -1,5 +1,5 @@
-//! Idle members with many long leases. Every five minutes, and at a clean stop, the leader saves the remaining time of
-//! each lease, so all members rewrite the whole table.
+//! Checks the memory of idle members with many long-TTL leases. Every five minutes, and at a clean shutdown, the leader
+//! checkpoints the remaining TTL of each lease, so all members rewrite the whole lease table.
 
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
 use decklog::wire::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest};
@@ -14,9 +14,9 @@ const CLIENTS: u64 = 100;
 const TTL: i64 = 24 * 3600;
 const ROUNDS: u64 = 6;
 const ROUND_SECONDS: u64 = 301;
-/// The leader saves this many leases in one entry.
+/// The leader checkpoints this many leases in one raft entry.
 const LEASES_PER_ENTRY: u64 = 1000;
-/// The limit of the members is 256 MiB, and they should have room for some clients, too.
+/// The allowed peak memory. The members' limit is 256 MiB, and some of it must remain free for clients.
 const MAX_BYTES: u64 = 192 * MIB;
 
 #[tokio::test]
@@ -36,7 +36,7 @@ async fn long_leases_fit_into_little_memory() {
     for _ in 0..ROUNDS {
         run_checkpoint_round(&members, leader(&members).await).await;
     }
-    // A member that catches up gets several rounds at once.
+    // Pause a follower, so that it receives several checkpoint rounds at once when it catches up.
     let checkpointing = leader(&members).await;
     let paused = (checkpointing + 1) % members.all().len();
     members.signal(paused, "STOP");
@@ -47,7 +47,7 @@ async fn long_leases_fit_into_little_memory() {
     members.write("caught up").await;
     check_memory(&members, "after the rounds");
 
-    // These seconds are saved only by the stop.
+    // Only the checkpoint at shutdown persists these 200 seconds, because no periodic checkpoint is due.
     members.clock.advance(200);
     let before = seconds_left(&members, id).await;
     let first = leader(&members).await;
@@ -81,7 +81,7 @@ async fn leader(members: &Members) -> usize {
     .await
 }
 
-/// Returns when `member` has applied the entries of the next round.
+/// Advances the clock to the next lease checkpoint, and waits until `member` has applied its entries.
 async fn run_checkpoint_round(members: &Members, member: usize) {
     let before = members.status(member).await.raft_applied_index;
     members.clock.advance(ROUND_SECONDS);

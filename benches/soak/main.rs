@@ -1,5 +1,6 @@
-//! The soak test: months of service in minutes. It counts operations instead of hours, and moves the members' clock.
-//! All members have TLS, users, a backup and an audit log. `.ci/nightly soak` runs it, and `target/soak` gets its curves.
+//! The soak test, which simulates months of service in minutes. It counts operations instead of hours, and advances the
+//! members' clock. All members have TLS, users, a backup and an audit log. `.ci/nightly soak` runs the test, and its
+//! charts are written to `target/soak`.
 //!
 //! ```sh
 //! cargo --config .cargo/optimized.toml test --bench soak -- --nocapture [TEST]
@@ -7,7 +8,7 @@
 //!
 //! `DECKLOG_SOAK_KIND` chooses one kind of churn, such as `leases`. `DECKLOG_SOAK_DAYS` and `DECKLOG_SOAK_OPERATIONS`
 //! change the length of a run; with far fewer operations, caches that are still filling count as leaks.
-//! `DECKLOG_PROGRAM` names another build, which must be linked dynamically.
+//! `DECKLOG_PROGRAM` selects another binary, which must be linked dynamically.
 
 mod chart;
 mod churn;
@@ -25,7 +26,7 @@ mod year;
 
 use std::time::{Duration, Instant};
 
-/// Longer than any single step takes, even on a busy machine.
+/// The timeout for every wait. It is longer than any single step takes, even on a busy machine.
 const LIMIT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 

@@ -1,4 +1,5 @@
-//! Members on loopback ports, with TLS, users, a backup and an audit log. Clients are root by their certificate.
+//! Runs members on loopback ports, with TLS, users, a backup and an audit log. Clients authenticate as root with their
+//! certificate.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -22,7 +23,7 @@ use crate::level::Level;
 use crate::retry;
 
 pub const PASSWORD: &str = "secret";
-/// The CA ends a little after the year, so the members must have warned by then.
+/// The CA expires shortly after the simulated year, so the members must have logged a warning by then.
 const CA_DAYS: u32 = 380;
 const FLAGS: [&str; 14] = [
     "--memory-limit=256MiB",
@@ -41,7 +42,7 @@ const FLAGS: [&str; 14] = [
     r#"--log-rotation-config-json={"maxsize": 1, "maxbackups": 2}"#,
 ];
 
-/// The processes are dropped before their folder.
+/// A running cluster. The processes are dropped before their directory.
 pub struct Members {
     processes: Vec<Process>,
     launches: Vec<Launch>,
@@ -91,7 +92,7 @@ impl Members {
         self.launches[member].flag("--advertise-client-urls").expect("each member has this flag")
     }
 
-    /// Runs a command of Decklog in the members' folder, and returns its output.
+    /// Runs `decklog` with the space-separated `args` in the members' working directory, and returns its output.
     pub fn run(&self, args: &str) -> String {
         let output = self.command().args(args.split(' ')).output().expect("the program starts");
         assert!(output.status.success(), "{args}: {output:?}");
@@ -100,12 +101,13 @@ impl Members {
 
     fn command(&self) -> Command {
         let mut command = self.clock.command(&std::path::absolute(decklog_program()).expect("a valid path"));
-        // The allocator would keep freed pages until its next use after a second, which an idle member may never make.
+        // Return freed pages immediately. By default the allocator keeps them for a second and then until its next use,
+        // which may never come in an idle member.
         command.current_dir(self.dir.path()).env("MIMALLOC_PURGE_DELAY", "0");
         command
     }
 
-    /// The flags that a start shares with a restore.
+    /// Returns the flags that identify a member, which both the server and `decklog restore` take.
     pub fn member_flags(&self, member: usize) -> String {
         let flag = |name| format!("{name}={}", self.launches[member].flag(name).expect("each member has it"));
         ["--name", "--data-dir", "--initial-cluster", "--initial-advertise-peer-urls"].map(flag).join(" ")
@@ -132,7 +134,7 @@ impl Members {
         self.processes[member] = self.spawn(member);
     }
 
-    /// Its data and its audit log.
+    /// Returns the directory that holds the member's data directory and audit log.
     pub fn member_dir(&self, member: usize) -> PathBuf {
         self.dir.path().join(format!("m{member}"))
     }
@@ -141,7 +143,7 @@ impl Members {
         self.member_dir(member).with_extension("log")
     }
 
-    /// The output of all its starts.
+    /// Returns the member's log output, across all restarts.
     pub fn log(&self, member: usize) -> String {
         fs::read_to_string(self.log_path(member)).expect("the log exists")
     }
@@ -164,7 +166,7 @@ impl Members {
         retry(request).await.into_inner()
     }
 
-    /// Writes the key `last`, and returns the revision when all members have applied that.
+    /// Writes the key `last`, waits until all members have applied the write, and returns its revision.
     pub async fn write(&self, value: &str) -> i64 {
         let put = pb::PutRequest { key: "last".into(), value: value.to_owned().into(), ..Default::default() };
         let response = retry(|| async { KvClient::new(self.connect(0)).put(put.clone()).await }).await;
@@ -182,8 +184,8 @@ impl Members {
         String::from_utf8_lossy(&response.get_ref().kvs[0].decode().expect("a valid pair").value).into_owned()
     }
 
-    /// Moves the clock ahead, and returns when the backup has a write from after that. The members' timers have fired
-    /// by then, and the short leases have expired.
+    /// Advances the clock, writes a key, and waits until that write is in the backup. By then, the members' timers have
+    /// fired and the short leases have expired.
     pub async fn pass_time(&self, seconds: u64) {
         self.clock.advance(seconds);
         let revision = self.write("passed").await;
@@ -199,7 +201,7 @@ impl Members {
         .await;
     }
 
-    /// The newest moments that the backup can restore without a gap, as `backup list` gives them.
+    /// Returns the latest span of restore points without a gap, as `backup list` reports it.
     pub fn backup_span(&self) -> Value {
         let listed = self.command().args(["backup", "list", "-w", "json", "backup"]).output();
         let report: Value =

@@ -1,4 +1,5 @@
-//! The kinds of churn. Each operation begins something and ends it again, so a member should keep nothing of it.
+//! The kinds of churn in the soak test. Each operation creates something, such as a key or a lease, and releases it
+//! again, so a member should retain no memory for it.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,7 +43,8 @@ impl Kind {
         format!("{self:?}").to_lowercase()
     }
 
-    /// A hash of a password, or a TLS handshake, costs so much that a million would take hours.
+    /// Returns how many operations of this kind to run. Logins and connections get a fortieth of `operations`, because
+    /// a million password hashes or TLS handshakes would take hours.
     pub fn count_for(self, operations: u64) -> u64 {
         if matches!(self, Self::Logins | Self::Connections) { operations / 40 } else { operations }
     }
@@ -54,7 +56,8 @@ pub struct Client {
     dialer: Dialer,
     watches: Option<(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>)>,
     renewals: Option<(mpsc::Sender<pb::LeaseKeepAliveRequest>, Streaming<pb::LeaseKeepAliveResponse>)>,
-    /// Its watchers are all cancelled. Those of other clients may end with their stream.
+    /// Whether the client outlives a step, and so cancels all its watchers. A short-lived client leaves some to be
+    /// removed when its stream closes.
     is_long_lived: bool,
 }
 
@@ -89,7 +92,7 @@ impl Client {
         }
     }
 
-    /// `end` follows the last number of this client.
+    /// Runs the operations for `numbers` once. `end` is one past this client's last number.
     async fn attempt(&mut self, kind: Kind, numbers: Range<u64>, end: u64) -> Result<(), Status> {
         match kind {
             Kind::Keys => replace_keys(self.channel.clone(), numbers, end).await,
@@ -157,7 +160,8 @@ impl Client {
     }
 }
 
-/// Watches the rare keys until it is dropped, or until the stream fails. `events` counts their changes.
+/// Watches one in `RARE` keys, until the future is dropped or the stream fails. Adds the number of received events to
+/// `events`.
 pub async fn watch_rare_keys(channel: Channel, events: &AtomicU64) -> Result<(), Status> {
     let (key, range_end) = ("churn/0/".into(), "churn/00".into());
     let create = pb::WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() };
@@ -181,7 +185,8 @@ fn put(number: u64, lease: i64) -> pb::PutRequest {
     pb::PutRequest { key: key(number), value: vec![b'v'; 100].into(), lease, ..Default::default() }
 }
 
-/// Writes the keys of these numbers, and deletes those of the previous call. The last call also deletes its own.
+/// Writes the keys for `numbers`, and deletes the keys of the previous call. The last call also deletes the keys that
+/// it wrote.
 async fn replace_keys(channel: Channel, numbers: Range<u64>, end: u64) -> Result<(), Status> {
     let delete = |number| {
         Operation::RequestDeleteRange(pb::DeleteRangeRequest { key: key(number), ..Default::default() })

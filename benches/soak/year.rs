@@ -1,4 +1,4 @@
-//! One member lives through a year. Each day, its clock jumps, and the test waits for the daily jobs.
+//! Runs one member for a simulated year. The test advances the clock a day at a time, and waits for the daily jobs.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,7 +10,7 @@ use crate::{retry, setting};
 const DAY: u64 = 24 * 3600;
 /// The default of `--backup-keep`.
 const KEPT_DAYS: u64 = 7;
-/// By then, the backup has its full size, and is pruned.
+/// After this many days, the backup has reached its full size and is being pruned.
 const WARM_UP_DAYS: u64 = 14;
 const FULL_BACKUP: &str = "wrote a full backup";
 const ROW_CHECK: &str = "verified the store's rows";
@@ -19,7 +19,7 @@ const CHECK_STEP_SECONDS: u64 = 301;
 
 #[tokio::test]
 async fn member_runs_for_a_simulated_year() {
-    // With the short interval, each write wakes the thread of the store at once.
+    // With the short batch interval, each write wakes the store thread immediately.
     let flags = ["--backend-batch-interval=5ms", "--auto-compaction-retention=1h"];
     let (mut members, days) = (Members::start(1, &flags).await, setting("DECKLOG_SOAK_DAYS", 365));
     let (mut curves, mut values, mut first) = (Curves::default(), BTreeMap::new(), None);
@@ -58,7 +58,8 @@ async fn member_runs_for_a_simulated_year() {
     restore_oldest_point(&mut members, &values, days).await;
 }
 
-/// `values` has the write of each revision.
+/// Restores the backup's oldest restore point, and checks its age and content. `values` maps each revision to the value
+/// written at it.
 async fn restore_oldest_point(members: &mut Members, values: &BTreeMap<i64, String>, days: u64) {
     members.stop(0);
     let span = members.backup_span();

@@ -1,7 +1,9 @@
-//! Simulated clusters, each under a seed. The network delays, loses, repeats and reorders messages, and has partitions,
-//! also in one direction. Machines pause, have drifting clocks, and crash at any call with the loss of unsynced data.
-//! Their disks are full, slow or hang, and `apply` falls behind. Members are added and removed meanwhile. `simulation`
-//! lists the checks.
+//! Deterministic simulations of whole clusters. A seed determines every event of a run.
+//!
+//! The network delays, drops, duplicates and reorders messages, and has partitions, including one-way ones. Machines
+//! pause, have drifting clocks, and crash at any disk call, losing unsynced data. Their disks become full, slow or
+//! stalled, and `apply` falls behind. Meanwhile, members are added and removed. The `simulation` module lists the
+//! checks.
 
 mod avoid_leading;
 mod committed;
@@ -20,12 +22,13 @@ use super::coverage::{Coverage, FAULTS};
 use super::seeds::{cases, seed, seeds};
 use simulation::{INCIDENTS, Simulation};
 
+/// The number of runs with random faults at scale 1, which CI uses.
 const CLUSTERS: u64 = 30;
-/// The voters and learners with which clusters begin.
+/// The initial cluster sizes, as (voters, learners). The seed selects one.
 const SIZES: [(u64, u64); 8] = [(3, 0), (5, 0), (1, 0), (3, 0), (2, 0), (5, 0), (1, 1), (3, 0)];
-/// From this number on, the runs cover every event often.
+/// With at least this many runs, even rare events occur often, so the tests require minimum counts for them.
 const MANY_CLUSTERS: u64 = 2000;
-/// The clusters of the gate have each of these many times.
+/// Events that occur many times in `CLUSTERS` runs. The test fails if one of them never occurs.
 const FREQUENT_EVENTS: &[&str] = &[
     "write",
     "read",
@@ -52,7 +55,7 @@ const FREQUENT_EVENTS: &[&str] = &[
     "idle minute",
 ];
 
-/// Runs one seed. Returns a hash of all events, and their counts.
+/// A function that simulates one cluster from a seed. It returns a hash of all events, and the event counts.
 type Run = fn(u64) -> (u64, Coverage);
 
 #[test]
@@ -121,7 +124,8 @@ fn the_same_seed_gives_the_same_run() {
     }
 }
 
-/// A third of the runs have a degraded phase, and most of those must reach the check of their idle traffic.
+/// Asserts that the degraded phases (a lasting fault followed by an idle period) were effective. A third of the runs
+/// have one, and most of those must reach the idle traffic check.
 fn require_degraded_phases(coverage: &Coverage, clusters: u64) {
     assert!(coverage.count_of("idle minute") > clusters / 4, "{coverage:?}");
     let faults = ["idle link with retries", "transfer that cannot finish"];
@@ -143,7 +147,8 @@ fn with_one_incident(seed: u64) -> (u64, Coverage) {
     (simulation.run_incident(), simulation.coverage)
 }
 
-/// Runs the seeds on all cores. They are taken in order, and the first failure ends the test.
+/// Runs `clusters` consecutive seeds on all cores, and returns their total event counts. Seeds are started in order,
+/// and the first failure stops the test.
 fn run_seeds(clusters: u64, run: Run) -> Coverage {
     let first = seed();
     let (started_at, next, coverage) = (Instant::now(), AtomicU64::new(0), Mutex::new(Coverage::default()));

@@ -1,8 +1,8 @@
-//! Counts of events in the runs. An event that never happened was not tested.
+//! Counts the events in randomized runs, so that a test can fail if a case that it should cover never occurred.
 
 use std::collections::BTreeMap;
 
-/// The events that count as faults.
+/// The names of the events that count as injected faults.
 pub const FAULTS: [&str; 15] = [
     "crash",
     "restart",
@@ -21,7 +21,7 @@ pub const FAULTS: [&str; 15] = [
     "hanging apply",
 ];
 
-/// Counts by name, and the highest values of measurements.
+/// The number of occurrences of each named event, and the maximum of each named measurement.
 #[derive(Debug, Default)]
 pub struct Coverage(BTreeMap<String, u64>, BTreeMap<&'static str, u64>);
 
@@ -43,7 +43,7 @@ impl Coverage {
         self.0.get(event).copied().unwrap_or(0)
     }
 
-    /// Panics unless each of these has happened.
+    /// Panics unless each of `events` has occurred at least once.
     pub fn require(&self, events: &[&str]) {
         let missing: Vec<_> = events.iter().filter(|event| self.count_of(event) == 0).collect();
         assert!(missing.is_empty(), "this never happened: {missing:?}");

@@ -1,5 +1,5 @@
-//! Random programs on the state machine, the leases and the watch hub. The expected results come from naive models.
-//! `sim` simulates a whole member in one thread.
+//! Runs random operation sequences against the state machine, the leases and the watch hub, and compares the results
+//! with naive reference models. `sim` simulates a whole member in one thread.
 
 mod checks;
 mod installing;

@@ -1,4 +1,4 @@
-//! Shared by the models and simulations: metrics, and copies of directories.
+//! Helpers shared by the model tests and the simulations: metrics, and copying directories.
 
 use std::fs;
 use std::path::Path;
@@ -6,10 +6,11 @@ use std::sync::LazyLock;
 
 use crate::telemetry::metrics::Metrics;
 
-/// For all members of all tests, because creating them takes longer than many a run. Nothing here reads them.
+/// One set of metrics for all members in all tests, because creating the metrics takes longer than many test runs. The
+/// tests never read them.
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics::new(false));
 
-/// Copies a directory with its content.
+/// Copies a directory recursively.
 pub fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("the directory is created");
     for entry in fs::read_dir(from).expect("the directory is listed") {

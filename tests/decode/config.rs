@@ -1,4 +1,5 @@
-//! Random flags, variables and configuration files. Each is accepted, or refused with an error text.
+//! Loads random flags, environment variables and configuration files. Each must be accepted, or rejected with an error
+//! message.
 
 use std::ffi::OsString;
 use std::fs;
@@ -34,7 +35,7 @@ fn arg() -> impl Strategy<Value = Vec<OsString>> {
     })
 }
 
-/// Every error must have a text.
+/// Loads a configuration, and checks that any error has a message.
 fn load(args: Vec<OsString>, env: &[(OsString, OsString)]) {
     if let Err(error) = config::load(args, env, &|_| false) {
         assert!(!error.to_string().is_empty());

@@ -1,4 +1,4 @@
-//! Damaged data directories: the identity file, `decklog inspect`, and opening a store.
+//! Tests corrupt data directories: reading the identity file, running `decklog inspect`, and opening the store.
 
 use std::ffi::OsString;
 use std::fs;
@@ -112,7 +112,7 @@ fn create_random_directory(root: &Path, random: &mut SmallRng) {
     }
 }
 
-/// In its own process, because the test harness cannot capture what `inspect` prints.
+/// Runs in a separate process, because the test harness cannot capture what `inspect` prints.
 #[test]
 fn inspect_does_not_change_a_damaged_directory() {
     in_own_process(|| {

@@ -1,4 +1,4 @@
-//! Snapshots in etcd's file format.
+//! Tests the memory needed to read snapshots in etcd's file format.
 
 use std::fs;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::{in_own_process, with_memory_limit};
 const KEYS: usize = 200;
 const VALUE_BYTES: usize = 20_000;
 
-/// Prevents this bug: each key kept its page in memory.
+/// Computing a snapshot's status must not keep each key's page in memory.
 #[test]
 fn status_needs_no_memory_for_values() {
     in_own_process(|| {

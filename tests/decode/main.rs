@@ -1,6 +1,6 @@
-//! The decoders for files and received data, with damaged input. They must return an error and never panic.
-//! Their memory is limited to a small multiple of the input's size, even if the input contains huge lengths.
-//! The decoders of the store's blocks have their own tests in `src/storage/blocks/tests/decoders.rs`.
+//! Feeds corrupt input to the decoders for files and received data. Decoders must return an error and never panic.
+//! Their memory is limited to a small multiple of the input's size, even if the input contains huge lengths. The
+//! decoders for the store's blocks have their own tests in `src/storage/blocks/tests/decoders.rs`.
 
 mod config;
 mod directory;
@@ -23,7 +23,7 @@ static MEMORY: PeakAlloc = PeakAlloc;
 /// Memory that a decoder may use for any input: error texts, tables of fixed size.
 const FIXED_BYTES: usize = 64 << 10;
 
-/// A variable that is set in the process of a single test.
+/// The environment variable that marks the child process started by `in_own_process`.
 const OWN_PROCESS: &str = "DECKLOG_OWN_PROCESS";
 
 /// Runs the calling test alone in a new process, because the allocator counts all threads. A count for each thread
@@ -39,7 +39,7 @@ fn in_own_process(test: impl FnOnce()) {
     assert!(output.status.success() && text.contains("ok. 1 passed"), "{}: {text}", output.status);
 }
 
-/// Runs a decoder, which may use `factor` times the size of its input.
+/// Runs a decoder, and asserts that its peak memory is at most `factor` times `input_bytes`, plus `FIXED_BYTES`.
 fn with_memory_limit<T>(input_bytes: usize, factor: usize, decode: impl FnOnce() -> T) -> T {
     assert!(env::var_os(OWN_PROCESS).is_some(), "the test must use `in_own_process`");
     MEMORY.reset_peak_usage();
@@ -51,7 +51,7 @@ fn with_memory_limit<T>(input_bytes: usize, factor: usize, decode: impl FnOnce()
     decoded
 }
 
-/// Damages some bytes in one of several ways.
+/// Corrupts `bytes` at random, by truncating, appending, overwriting or flipping a bit.
 fn damage(bytes: &mut Vec<u8>, random: &mut rand::rngs::SmallRng) {
     use rand::Rng;
     if bytes.is_empty() {
@@ -61,7 +61,7 @@ fn damage(bytes: &mut Vec<u8>, random: &mut rand::rngs::SmallRng) {
     match random.random_range(0..6) {
         0 => bytes.truncate(start),
         1 => bytes.extend((0..random.random_range(1..20)).map(|_| random.random::<u8>())),
-        // In protobuf, these bytes are the largest length.
+        // A run of 0xff bytes decodes as a very large protobuf length.
         2 => {
             let end = (start + random.random_range(1..10)).min(bytes.len());
             bytes[start..end].fill(0xff);

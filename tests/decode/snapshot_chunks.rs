@@ -1,4 +1,5 @@
-//! Received pieces of a snapshot: damaged bytes, wrong counts and lengths, and invalid records in valid pieces.
+//! Tests receiving snapshot chunks with corrupt bytes, wrong counts and lengths, or invalid records inside valid
+//! chunks.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -21,10 +22,10 @@ use rand::{Rng, SeedableRng};
 
 use super::{damage, in_own_process, with_memory_limit};
 
-/// A piece is copied into the buffer of records, and its content into the store.
+/// Allowed memory per input byte. A chunk is copied into the record buffer, and its content into the store.
 const SNAPSHOT_MEMORY_FACTOR: usize = 12;
 
-/// A piece with the right length and checksum.
+/// Encodes a snapshot chunk with a correct length and checksum.
 fn chunk(number: u64, payload: &[u8]) -> Bytes {
     let length = u32::try_from(payload.len()).expect("the number is small").to_le_bytes();
     let checked = [&number.to_le_bytes()[..], &length, payload].concat();
@@ -132,7 +133,7 @@ fn snapshot_of(
     all
 }
 
-/// In random snapshots, another check usually fails before these.
+/// Tests the trailer and chunk number checks directly, because a random snapshot usually fails an earlier check.
 #[test]
 fn wrong_trailers_and_chunk_numbers_are_refused() {
     receive(&[chunk(0, &snapshot_with_trailer(1, 2, 0))]).expect("the snapshot is valid");
@@ -148,7 +149,8 @@ fn wrong_trailers_and_chunk_numbers_are_refused() {
     assert_refused(&[chunk(1, &snapshot_with_trailer(1, 2, 0))], "instead of chunk 0");
 }
 
-/// All checksums are valid, as from a sender with a damaged store. The receiver does not read written changes again.
+/// All checksums are valid, as they would be from a sender with a corrupt store. The receiver must detect the invalid
+/// change on arrival, because it does not read written changes again.
 #[test]
 fn an_invalid_change_is_refused_at_every_position() {
     for index in 0..2 {
@@ -179,7 +181,7 @@ fn receive(chunks: &[Bytes]) -> Result<(), Error> {
     let result = receive_all();
     let received_index = result.as_ref().map_or(0, |received| received.position().index.0);
     if result.is_err() && store.applied().index.0 > 0 {
-        // The store gets its position after the check of all pieces. Only the recovery can fail later.
+        // The store's applied position is set only after all chunks are verified, so only recovery can fail after that.
         assert!(!matches!(result, Err(Error::Damaged(ref reason)) if reason.contains("chunk")));
     }
     assert!(result.is_err() || store.applied().index.0 == received_index);
@@ -232,7 +234,8 @@ fn a_claimed_record_length_allocates_no_memory() {
 
 const CHANGES: i64 = 4096;
 const VALUE_BYTES: usize = 64 << 10;
-/// Enough for the pieces in transit, a slice of changes and a store batch.
+/// The memory limit for a transfer: enough for the chunks in transit, one slice of changes being read, and a store
+/// batch.
 const MAX_TRANSFER_BYTES: usize = 16 << 20;
 
 /// Generates changes when they are read, and only counts written ones. So all measured memory belongs to the transfer.

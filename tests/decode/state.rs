@@ -1,4 +1,5 @@
-//! Invalid state in an intact store: pairs, and the rows of the small tables.
+//! Tests recovery from an intact store with invalid content: key-value pairs, and the rows of the meta, lease, alarm
+//! and member tables.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use rand::{Rng, SeedableRng};
 
 use super::{damage, in_own_process, with_memory_limit};
 
-/// High, because the index stores more than the pair for each key, and copies nodes before it changes them.
+/// Allowed memory per input byte. It is high, because the index stores more than the key-value pair for each key, and
+/// copies nodes before it changes them.
 const STATE_MEMORY_FACTOR: usize = 200;
 
 fn random_number(random: &mut SmallRng) -> i64 {
@@ -27,7 +29,7 @@ fn random_number(random: &mut SmallRng) -> i64 {
     if random.random() { random.random_range(0..30) } else { numbers[random.random_range(0..9)] }
 }
 
-/// Most changes are valid. The others have wrong numbers or a damaged pair.
+/// Returns a random change. Most changes are valid; the others have wrong numbers or a corrupt key-value pair.
 fn change(random: &mut SmallRng, main: i64) -> StoredChange {
     let is_valid = random.random_ratio(3, 4);
     let mut number = |valid: i64| if is_valid { valid } else { random_number(random) };
@@ -154,7 +156,7 @@ fn any_pairs_are_recovered_or_refused() {
 fn any_table_rows_are_recovered_or_refused() {
     in_own_process(|| {
         let mut random = SmallRng::seed_from_u64(5);
-        // Recovered tables of leases, alarms and members.
+        // Counts the successful recoveries of the lease, alarm and member tables.
         let mut recovered = [0; 3];
         for _ in 0..6000 {
             let mut tables = Vec::new();

@@ -1,4 +1,5 @@
-//! Damaged logs: their segments, the start of raft from their content, and the commands inside the entries.
+//! Tests corrupt WALs: opening their segments, starting raft from their content, and decoding the commands in their
+//! entries.
 
 use std::sync::Arc;
 
@@ -20,9 +21,11 @@ use rand::{Rng, SeedableRng};
 
 use super::{damage, in_own_process, with_memory_limit};
 
-/// High, because an empty message of two bytes becomes a whole struct.
+/// Allowed memory per input byte for a raft entry. It is high, because an empty message of two bytes decodes to a whole
+/// struct.
 const MESSAGE_MEMORY_FACTOR: usize = 400;
-/// The disk in memory returns copies of files, and a decoded entry is larger than its 21 bytes.
+/// Allowed memory per input byte for a WAL segment. `MemoryDisk` returns copies of files, and a decoded entry is larger
+/// than its 21 encoded bytes.
 const WAL_MEMORY_FACTOR: usize = 8;
 const OWNER: Owner = Owner { member: MemberId(7), cluster: ClusterId(8) };
 
@@ -94,7 +97,7 @@ fn record(offset: usize, length: u32, flushed: u32, payload: &[u8]) -> Vec<u8> {
     header
 }
 
-/// The first payload of a segment. Most belong to `OWNER`, and some are damaged.
+/// Returns a random header payload for a segment. Most headers belong to `OWNER`, and some are corrupt.
 fn segment_header(random: &mut SmallRng) -> Vec<u8> {
     let member = OWNER.member.0 + u64::from(random.random_ratio(1, 10));
     let numbers = [OWNER.cluster.0, member, 1, 1, 0];
@@ -173,7 +176,7 @@ fn number(random: &mut SmallRng) -> u64 {
     }
 }
 
-/// Random content with contiguous entries and ascending terms, because opening a log guarantees both.
+/// Returns random WAL content with contiguous entries and ascending terms, because opening a WAL guarantees both.
 fn content(random: &mut SmallRng) -> WalContent {
     let (first, mut term) = (number(random).max(1), number(random));
     let mut entries = Vec::new();
@@ -196,7 +199,8 @@ impl Network for NoPeers {
     }
 }
 
-/// The store's position is random, too. If the log matches it, the member becomes leader and commits every entry.
+/// Starts raft from a random WAL and a random applied position of the store. If the two match, the member must become
+/// leader and commit every entry.
 #[test]
 fn any_wal_starts_a_member_or_is_refused() {
     let mut random = SmallRng::seed_from_u64(3);
@@ -206,7 +210,8 @@ fn any_wal_starts_a_member_or_is_refused() {
         let mut content = content(&mut random);
         let applied = LogPosition { index: LogIndex(number(&mut random)), term: Term(number(&mut random)) };
         if random.random_ratio(9, 10) {
-            // A log with an earlier term than the store is refused before anything else is tried.
+            // Usually raise the WAL's term to the store's, because a lower term is rejected before any other check
+            // runs.
             content.hard_state.term = content.hard_state.term.max(applied.term.0);
         }
         let last = content.entries.last().map_or(applied.index.0, |entry| entry.index);
@@ -247,7 +252,7 @@ fn any_wal_starts_a_member_or_is_refused() {
             refused += 1;
             continue;
         }
-        // All entries of the log, and the first entry of the new term.
+        // The member has committed all WAL entries, plus the first entry of its new term.
         assert_eq!((node.is_leader(), committed), (true, last + 1));
         started += 1;
     }

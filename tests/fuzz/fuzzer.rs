@@ -1,4 +1,4 @@
-//! The program that `run.sh` builds with cargo-fuzz. It has all targets, so that it is linked only once.
+//! The binary that `run.sh` builds with cargo-fuzz. It contains all targets, so that it is linked only once.
 
 #![no_main]
 

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use targets::TARGETS;
 
-/// Positions of a seed that are changed, one at a time.
+/// The number of positions in a seed that are mutated, one at a time.
 const CHANGES: usize = 40;
 
 #[test]

@@ -69,7 +69,7 @@ fn parts(mut input: &[u8]) -> Vec<&[u8]> {
     parts
 }
 
-/// Removes the zeros at the end, on which a fuzzer would waste most of its changes.
+/// Removes trailing zeros, on which a fuzzer would waste most of its mutations.
 fn without_padding(bytes: &[u8]) -> &[u8] {
     &bytes[..bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)]
 }
@@ -132,7 +132,7 @@ fn receive(chunks: impl IntoIterator<Item = Bytes>) -> Result<ReceivedSnapshot, 
     incoming.finish()
 }
 
-/// A member that has accepted a state must be able to pass it on to a new member.
+/// Checks that a member that has accepted a snapshot can send its state on to a new member.
 fn pass_on(received: ReceivedSnapshot) {
     let position = received.position();
     let applier = Applier::new(received.state, position);

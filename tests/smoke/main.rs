@@ -1,5 +1,6 @@
-//! The main job, end to end: three members of the real binary serve puts, gets, a watch and a lease, and survive the
-//! loss of their leader and a restart. The client is `decklog ctl`, so this needs no other program.
+//! An end-to-end test of basic cluster operation: three members of the real binary serve puts, gets, a watch and a
+//! lease, and survive the loss of their leader and a restart. The client is `decklog ctl`, so no other binary is
+//! needed.
 //!
 //! A busy host can delay any call and cause elections. So each call is repeated until it succeeds, but a response that
 //! arrives must be right.
@@ -99,7 +100,7 @@ fn leader_of(members: &[Launch]) -> usize {
     retry(&members[0], || members.iter().position(is_leader).ok_or_else(|| "no member leads".to_owned()))
 }
 
-/// Returns the output of the first successful attempt.
+/// Retries a `decklog ctl` command until it succeeds, and returns its output.
 fn ctl(member: &Launch, args: &str) -> String {
     retry(member, || try_ctl(member, args))
 }
@@ -113,7 +114,8 @@ fn try_ctl(member: &Launch, args: &str) -> Result<String, String> {
     }
 }
 
-/// The environment is empty, because a user's `ETCDCTL_` variables would conflict with the flags.
+/// Builds a `decklog ctl` command with an empty environment, because a user's `ETCDCTL_` variables would conflict with
+/// the flags.
 fn command(member: &Launch, args: &str) -> Command {
     let mut command = Command::new(BINARY);
     command.env_clear().args(["ctl", "--endpoints", &member.client_url()]).args(args.split(' '));

@@ -1,5 +1,6 @@
-//! Starts Decklog, or any other program with etcd's flags, on free loopback ports. Tests and benches include this file
-//! beside `ports.rs`. It does not wait for a member to serve, because each of them has its own client.
+//! Starts Decklog, or any other binary that accepts etcd's flags, on free loopback ports. Tests and benchmarks include
+//! this file next to `ports.rs`. Nothing here waits for a member to serve, because each including crate has its own
+//! client.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -12,7 +13,7 @@ use tempfile::TempDir;
 
 use super::ports::free_port;
 
-/// `DECKLOG_PROGRAM` names another build than that of the tests.
+/// Returns the binary under test: `$DECKLOG_PROGRAM` if it is set, or else the one that Cargo built with the tests.
 pub fn decklog_program() -> &'static Path {
     static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
         std::env::var_os("DECKLOG_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_decklog").into()).into()
@@ -20,20 +21,20 @@ pub fn decklog_program() -> &'static Path {
     &PROGRAM
 }
 
-/// The program, flags, ports and folder of a server. The same member can start again with them.
+/// The binary, flags, ports and working directory of a server. Reusing a `Launch` restarts the same member.
 #[derive(Clone)]
 pub struct Launch {
     pub program: PathBuf,
-    /// These follow the usual flags and override them.
+    /// Extra flags, which follow the default flags and override them.
     pub more_flags: Vec<String>,
     pub variables: Vec<(OsString, OsString)>,
-    /// The working directory of the process. It holds the log and, unless a flag says otherwise, the data.
+    /// The working directory of the process. It holds the log output and, unless a flag says otherwise, the data.
     pub folder: Arc<TempDir>,
     pub client_port: u16,
     pub peer_port: u16,
 }
 
-/// A process that ends when this is dropped.
+/// A child process that is killed on drop.
 pub struct Process(pub Child);
 
 impl Launch {
@@ -48,7 +49,7 @@ impl Launch {
         }
     }
 
-    /// The members `m0`, `m1`, ... of one new cluster.
+    /// Returns the settings for the members `m0`, `m1`, ... of a new cluster.
     pub fn cluster(binary: &Path, size: usize, more_flags: &[&str]) -> Vec<Self> {
         let mut members: Vec<_> = (0..size).map(|_| Self::new(binary, more_flags)).collect();
         Self::form_cluster(&mut members, "http");
@@ -117,7 +118,7 @@ impl Launch {
         self.spawn_with(Command::new(&self.program))
     }
 
-    /// Like `spawn`, with a command that runs the program in its own way, such as under valgrind.
+    /// Starts the process through `command`, which may wrap the binary, for example in valgrind.
     pub fn spawn_with(&self, mut command: Command) -> Process {
         command.args(self.args()).envs(self.variables.iter().cloned()).current_dir(self.folder.path());
         Process::spawn(command, File::create(self.folder.path().join("log")).expect("a log file"))

@@ -3,11 +3,11 @@
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// These ports are below those of outgoing connections. No such connection takes one between two starts of a server.
-/// They are above the fixed ports in the data of released versions.
+/// The range lies below the ephemeral ports, so no outgoing connection takes a server's port during a restart. It lies
+/// above the fixed ports stored in the data of released versions.
 const PORTS: std::ops::Range<u16> = 24_000..32_000;
 
-/// Returns an unused port. The same port comes again only after all others, because its server may be down for a while.
+/// Returns an unused port. A port is reused only after all others, because its server may be down temporarily.
 ///
 /// Under cargo-nextest, each running test has a slot, and takes only the ports of that slot: 666 with 12 threads.
 pub fn free_port() -> u16 {

@@ -1,4 +1,4 @@
-//! The two settings of all random tests.
+//! Reads the seed and scale that control all randomized tests.
 //!
 //! - `DECKLOG_SEED` is the first seed. Without it, each test draws one.
 //! - `DECKLOG_SCALE` multiplies the number of cases. The numbers in the sources are those of scale 1, which the gate
@@ -20,7 +20,8 @@ fn setting<T: FromStr>(name: &str) -> Option<T> {
     }
 }
 
-/// Checks that every kind of event has occurred only hold for enough cases, so they depend on the scale.
+/// Returns `DECKLOG_SCALE`. Tests that assert that every kind of event occurred check the scale first, because such
+/// assertions hold only with enough cases.
 pub fn scale() -> f64 {
     let scale = setting("DECKLOG_SCALE").unwrap_or(DEFAULT_SCALE);
     assert!(scale.is_finite() && scale >= 0.0, "DECKLOG_SCALE must be 0 or more");

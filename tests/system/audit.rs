@@ -1,5 +1,7 @@
-//! The audit log of one member: each way in, and keys that could break a line. `users` has logins and refusals,
-//! `limits` large calls, and `gaps` the bad days. `cluster/audit.rs` has changes that come from other members.
+//! Tests the audit log of a single member: calls through each client API, and keys that could break the line format.
+//!
+//! `users` covers logins and denied calls, `limits` covers large calls, and `gaps` covers crashes and output failures.
+//! `cluster/audit.rs` covers changes made through other members.
 
 mod gaps;
 mod limits;
@@ -28,11 +30,11 @@ use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{until, wait_for_sync};
 
 pub const AUDIT_FLAG: &str = "--audit-log=audit.log";
-/// No line may contain this value, or its base64.
+/// The value and password that the tests use. It must never appear in the audit log, as plain text or in base64.
 const SECRET: &str = "secret";
 const SECRET_BASE64: &str = "c2VjcmV0";
 
-/// The whole lines of the audit log in a server's folder.
+/// Parses the complete lines of `audit.log` in `dir`.
 pub fn lines(dir: &Path) -> Vec<Value> {
     parse(&fs::read(dir.join("audit.log")).expect("the audit log exists"))
 }
@@ -46,7 +48,7 @@ fn parse(file: &[u8]) -> Vec<Value> {
         .collect()
 }
 
-/// Whether a line has all fields of the pattern. A null means a missing field.
+/// Checks whether an audit line has all fields of `pattern`. A null in the pattern requires the field to be absent.
 fn matches_pattern(line: &Value, pattern: &Value) -> bool {
     match pattern {
         Value::Object(fields) => fields.iter().all(|(name, value)| matches_pattern(&line[name], value)),
@@ -62,7 +64,7 @@ pub fn count(lines: &[Value], pattern: &Value) -> usize {
     lines.iter().filter(|line| matches_pattern(line, pattern)).count()
 }
 
-/// Waits for a line with the fields of the pattern.
+/// Waits for an audit line that matches `pattern`, and returns that line.
 pub async fn expect(dir: &Path, pattern: Value) -> Value {
     let found = wait_for_sync(|| lines(dir).into_iter().find(|line| matches_pattern(line, &pattern))).await;
     found.unwrap_or_else(|| panic!("no line has {pattern}:\n{}", Value::from(lines(dir))))
@@ -92,7 +94,7 @@ async fn write(server: &Server, key: impl Into<Bytes>) {
     KvClient::new(server.channel.clone()).put(put(key)).await.expect("the key is written");
 }
 
-/// Sends a request such as `PUT /v2/keys/a`. Returns the status.
+/// Sends an HTTP request such as `PUT /v2/keys/a` with a form body. Returns the status code.
 fn send_form(server: &Server, request: &str, headers: &str, form: &str) -> u16 {
     let head = "Host: 127.0.0.1\r\nConnection: close\r\nContent-Type: application/x-www-form-urlencoded";
     let request =

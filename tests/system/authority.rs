@@ -1,4 +1,5 @@
-//! Clients whose `:authority` is no address: old Go clients, joined endpoints, paths of sockets. etcd answers them all.
+//! Tests clients whose HTTP/2 `:authority` is not a valid address. Old Go clients send such values, and others send a
+//! list of endpoints or a Unix socket path. etcd accepts all of them.
 
 use std::fs;
 use std::io::Write;
@@ -26,7 +27,8 @@ const PREFIX_BYTES: usize = 5;
 const AUTHORITIES: [&str; 6] =
     ["", "#initially=[http://h:1]", "a:1,b:2", "/run/x.sock", "größe:1", "localhost"];
 
-/// Sends its authority as gRPC's C library does: first as text, later as an index into HPACK's table.
+/// A raw HTTP/2 client that sends `:authority` as gRPC's C library does: as a literal in the first call, and as an
+/// index into the HPACK table in later calls.
 struct Client {
     connection: TcpStream,
     authority: &'static str,
@@ -60,7 +62,7 @@ impl Client {
         self.next_stream += 2;
     }
 
-    /// The next message of any call.
+    /// Reads the next gRPC message, from whichever call on the connection sends one first.
     fn next_message(&mut self) -> Vec<u8> {
         loop {
             match http2::read_frame(&mut self.connection) {
@@ -85,7 +87,7 @@ async fn assert_accepts_every_authority(binary: &Path) {
         assert!(created.created, "{authority:?}");
         let put = PutRequest { key: "key".into(), value: authority.into(), ..Default::default() };
         client.call("/etcdserverpb.KV/Put", &put, END_STREAM);
-        // The event comes before the put's answer, or after it.
+        // The watch event may arrive before or after the put's response.
         let event_counts = [client.next_message(), client.next_message()];
         let event_counts = event_counts.map(|message| {
             WatchResponse::decode(message.as_slice()).map_or(0, |response| response.events.len())
@@ -142,7 +144,8 @@ async fn grpcurl_works_with_any_authority() {
     }
 }
 
-/// Asks a DNS server for the IPv4 address of `one.example.org`. Returns the whole answer, empty if none comes.
+/// Queries a DNS server for the IPv4 address of `one.example.org`. Returns the raw response, which is empty if none
+/// arrives.
 fn query_dns(port: u16) -> Vec<u8> {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a port is free");
     socket.set_read_timeout(Some(Duration::from_secs(1))).expect("a limit above zero");

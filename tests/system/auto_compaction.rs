@@ -1,5 +1,5 @@
-//! Automatic compaction of a whole server. The periodic mode runs in real time, and is compared with etcd.
-//! The revision mode runs only every five minutes, so the test advances the clock.
+//! Tests automatic compaction in a complete server. Periodic mode runs in real time, and is compared with etcd.
+//! Revision mode compacts only every five minutes, so its test advances the clock.
 
 use std::path::Path;
 use std::thread;
@@ -20,10 +20,11 @@ use crate::support::until::until;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The retention, and the interval of compactions. Both servers check ten times as often.
+/// The retention period, which is also the interval between compactions. Decklog and etcd both check ten times per
+/// period.
 const PERIOD: Duration = Duration::from_millis(500);
 const COMPACTIONS: usize = 3;
-/// The interval of the revision mode, in etcd as here.
+/// The interval between compactions in revision mode, in both etcd and Decklog.
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 const REVISIONS_KEPT: i64 = 10;
 
@@ -35,13 +36,13 @@ async fn put(channel: &Channel, value: &str) -> i64 {
     response.header.expect("an answer has a header").revision
 }
 
-/// Returns the compacted revision, or 0 without one.
+/// Returns the compacted revision, or 0 if there has been no compaction.
 async fn compacted_revision(channel: &Channel) -> i64 {
     let response = MaintenanceClient::new(channel.clone()).hash_kv(HashKvRequest { revision: 0 }).await;
     response.expect("the server answers").into_inner().compact_revision.max(0)
 }
 
-/// The compacted revision is the oldest that can still be read.
+/// Asserts that `revision` is the oldest revision that can still be read.
 async fn assert_compacted_revision(channel: &Channel, revision: i64) {
     let read = |revision| {
         let mut kv = KvClient::new(channel.clone());
@@ -88,7 +89,7 @@ async fn periodic_mode_keeps_the_last_period() {
     check_periodic(decklog_program()).await;
 }
 
-/// The test demands no more than etcd does.
+/// Runs the periodic-mode check against etcd, to show that the check demands no more than etcd provides.
 #[tokio::test]
 async fn etcd_keeps_the_last_period() {
     if let Some(etcd) = peer_or_skip("etcd_keeps_the_last_period", "etcd") {
@@ -96,7 +97,7 @@ async fn etcd_keeps_the_last_period() {
     }
 }
 
-/// The time by which to advance the clock of the server's main thread, and a signal that this is done.
+/// A request to advance the clock of the server's main thread: the duration, and a channel that signals completion.
 type Advance = (Duration, oneshot::Sender<()>);
 
 /// Runs a server in this process. Its background jobs have a paused clock, which only the test advances.
@@ -155,7 +156,7 @@ async fn revision_mode_compacts_every_five_minutes() {
     assert_eq!(compacted_revision(&channel).await, 0);
     advance_clock(Duration::from_secs(1)).await;
     wait_for_compaction(&channel, last - REVISIONS_KEPT).await;
-    // Fewer new revisions than are kept.
+    // A compaction also runs when fewer than `REVISIONS_KEPT` revisions were added since the previous one.
     last = put(&channel, "one more").await;
     advance_clock(REVISION_INTERVAL).await;
     wait_for_compaction(&channel, last - REVISIONS_KEPT).await;

@@ -1,4 +1,4 @@
-//! `decklog bench` against a real server: its counts match those of the server.
+//! Runs `decklog bench` against a real server, and checks that its counts match the server's.
 
 use std::process::{Command, Stdio};
 
@@ -106,7 +106,8 @@ async fn a_hanging_server_is_reported() {
     assert!(output.stdout_text().contains("a client got no response"), "{output:?}");
 }
 
-/// At this rate, a client's second put is due long after the run.
+/// With 500 clients and 5 puts per second, each client's second put is scheduled long after the run ends. The results
+/// of the first puts must still be counted.
 #[tokio::test]
 async fn rate_limited_clients_keep_their_results() {
     let server = Server::start(decklog_program(), &[]).await;

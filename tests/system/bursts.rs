@@ -1,6 +1,6 @@
-//! Bursts of messages on one connection: many lease renewals, a watch for every key, many cancelled calls. Each message
-//! has its own frame, as from Go's clients. The server must keep the connection, as etcd does, because other calls and
-//! watches use it.
+//! Tests bursts of messages on one connection: many lease renewals, a watch for every key, and many cancelled calls.
+//! Each message has its own frame, as Go clients send them. Like etcd, the server must keep the connection open,
+//! because other calls and watches share it.
 
 use std::future::poll_fn;
 use std::io::Write;
@@ -16,10 +16,10 @@ use crate::http2::{self, DATA, END_HEADERS, END_STREAM, HEADERS, RESET, frame, g
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::LIMIT;
 
-/// More than clients send at once, and more than h2 queues in the server by default.
+/// The size of a burst. It exceeds both what clients send at once and what the server's h2 library queues by default.
 const MESSAGES: usize = 50_000;
 const CALLS: u32 = 3000;
-/// The error code for a cancelled call.
+/// The HTTP/2 error code for a cancelled stream.
 const CANCEL: [u8; 4] = [0, 0, 0, 8];
 /// A gRPC message's prefix: the compression flag and the length.
 const PREFIX_BYTES: usize = 5;
@@ -30,7 +30,7 @@ fn framed(message: &impl Message) -> Bytes {
     [&[0], &length.to_be_bytes()[..], &message.encode_to_vec()].concat().into()
 }
 
-/// Sends all messages, and waits until each has an answer.
+/// Sends all messages on one gRPC stream, and waits for a response to each.
 async fn send_burst(server: &Server, path: &str, messages: impl Iterator<Item = Bytes> + Send + 'static) {
     let address = format!("127.0.0.1:{}", server.launch.client_port);
     let connection = TcpStream::connect(&address).await.expect("the server listens");
@@ -97,7 +97,7 @@ async fn burst_of_lease_renewals_gets_all_responses() {
     send_burst(&server, "/etcdserverpb.Lease/LeaseKeepAlive", (0..MESSAGES).map(renew)).await;
 }
 
-/// The stream IDs of a client.
+/// Returns the first `CALLS` stream IDs of an HTTP/2 client, which are the odd numbers.
 fn stream_ids() -> impl Iterator<Item = u32> {
     (0..CALLS).map(|number| 2 * number + 1)
 }

@@ -1,4 +1,4 @@
-//! The life of a gRPC call: compression, deadlines, cancellation by the client, and metrics.
+//! Tests the lifecycle of a gRPC call: compression, deadlines, cancellation by the client, and metrics.
 
 mod compressed;
 mod deadlines;

@@ -1,8 +1,9 @@
-//! Checks the history of a cluster against etcd's promises. The key space is strictly serializable. Watches are
-//! ordered, unique, reliable, atomic, resumable and bookmarkable. No lease ends earlier than promised.
+//! Checks a recorded history of client operations against etcd's guarantees. The key space is strictly serializable.
+//! Watches are ordered, unique, reliable, atomic, resumable and bookmarkable. No lease expires before its TTL.
 //!
-//! Acknowledged writes name their revisions, so their order is known. It must agree with real time and with every
-//! answer. Only writes of unknown outcome need a search. Mostly, one observed change identifies such a write.
+//! The response to a write contains its revision, so the order of acknowledged writes is known. That order must agree
+//! with real time and with every response. Only writes of unknown outcome need a search, and one observed change
+//! usually identifies such a write.
 
 mod facts;
 pub mod history;
@@ -18,7 +19,7 @@ use history::{History, WatchContent};
 use replay::{Cause, Replay};
 use report::Violation;
 
-/// The contents of an accepted history.
+/// Statistics of a history that passed the check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     pub operations: usize,
@@ -32,7 +33,7 @@ pub struct Summary {
     pub events: usize,
 }
 
-/// Checks whether a cluster that keeps etcd's promises can have this history.
+/// Checks whether a cluster that upholds etcd's guarantees could have produced the history.
 ///
 /// # Errors
 /// The operations that contradict each other.

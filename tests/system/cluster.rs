@@ -1,10 +1,11 @@
-//! Tests of clusters whose members are real processes on loopback. They reach each other through ports of the test.
+//! Tests of clusters whose members are real processes on loopback. All peer traffic passes through proxy ports in the
+//! test process, which can inject network faults.
 //!
 //! The tests in this file put load on every member and inject faults. Afterwards all members must accept writes and
 //! have equal data, and the recorded history must be valid. Each other file tests one subject, some of them in
 //! comparison with etcd.
 //!
-//! `DECKLOG_CLUSTER_FAULTS` names the faults.
+//! `DECKLOG_CLUSTER_FAULTS` selects the faults to inject, as a comma-separated list.
 
 mod alarms;
 mod audit;
@@ -70,7 +71,7 @@ use rand::{Rng, SeedableRng};
 const RUNS: u64 = 1;
 const FAULTS_PER_RUN: usize = 3;
 
-/// Leaves the cluster alone for this time.
+/// Waits for a fixed time, during which the cluster and its clients keep running.
 async fn let_time_pass(time: Duration) {
     drop(tokio::time::timeout(time, std::future::pending::<()>()).await);
 }
@@ -111,7 +112,8 @@ async fn check_after_faults(cluster: &Cluster, load: Load, seed: u64) {
     }
 }
 
-/// The faults of one run. `DECKLOG_CLUSTER_FAULTS` can name others, separated by commas.
+/// Returns the faults for one run: the comma-separated list in `DECKLOG_CLUSTER_FAULTS` if it is set, or else a random
+/// selection.
 fn choose_faults(random: &mut SmallRng) -> Vec<Fault> {
     match std::env::var("DECKLOG_CLUSTER_FAULTS") {
         Ok(names) => names
@@ -122,8 +124,8 @@ fn choose_faults(random: &mut SmallRng) -> Vec<Fault> {
     }
 }
 
-/// Prevents this bug: a removed leader panicked when its earlier writes became durable or committed. Raft then looked
-/// for it among the members.
+/// Regression test: a removed leader panicked when its earlier writes became durable or committed, because raft then
+/// looked up the leader in a membership that no longer contained it.
 #[tokio::test]
 async fn busy_leaders_can_be_replaced() {
     let seed = seed();

@@ -1,4 +1,5 @@
-//! Decklog's own commands are one family: they share their flags, times and JSON, and they answer mistakes.
+//! Tests that Decklog's own commands are consistent: they share flags, duration syntax and JSON output, and they
+//! explain mistakes.
 
 mod help;
 mod page;
@@ -13,7 +14,7 @@ use crate::targets::expect;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Each line of the standard output must be JSON.
+/// Runs a command with `-w json`, checks its exit code, and parses each line of its stdout as JSON.
 fn json_reports(server: &Server, args: &str, code: i32) -> Vec<Value> {
     let text = expect(server, &format!("{args} -w json"), code, "");
     text.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("{args}: {text}"))).collect()

@@ -1,7 +1,8 @@
-//! Comparisons of Decklog with real etcd. Both get the same seeded random programs and the same bad requests, and must
-//! give the same answers. Random programs also run on a cluster of three members, and each step goes to any of them.
+//! Compares Decklog with real etcd. Both receive the same seeded random operation sequences and the same bad requests,
+//! and must return the same responses. The sequences also run on a three-member cluster, where each step goes to a
+//! random member.
 //!
-//! `DECKLOG_COMPAT_SELF=1` compares etcd with itself, to test this test.
+//! `DECKLOG_COMPAT_SELF=1` compares etcd with itself, which verifies the test harness.
 
 mod bad_requests;
 mod compare;
@@ -85,14 +86,15 @@ async fn grpc_responses_match_etcd() {
     run_sequences(&setup, 1, seed(), cases(SEQUENCES)).await;
 }
 
-/// A member must first apply everything that the others have acknowledged.
+/// Whichever member receives a request, it must first apply everything that other members have acknowledged.
 #[tokio::test]
 async fn any_member_responds_like_etcd() {
     let Some(setup) = Setup::find("any_member_responds_like_etcd") else { return };
     run_sequences(&setup, MEMBERS, seed(), cases(CLUSTER_SEQUENCES)).await;
 }
 
-/// Requests and answers are translated by their descriptors. Watches still use gRPC.
+/// Sends the sequences through the JSON gateway, translating messages by their protobuf descriptors. Watches still use
+/// gRPC.
 #[tokio::test]
 async fn json_responses_match_etcd() {
     let Some(setup) = Setup::find("json_responses_match_etcd") else { return };
@@ -100,22 +102,23 @@ async fn json_responses_match_etcd() {
     run_sequences(&setup, 1, seed(), cases(JSON_SEQUENCES)).await;
 }
 
-/// The reason of a known crash of etcd 3.5. A compaction removes data that the index still refers to, mostly in a race
-/// with a put. This happens in a few programs of each run.
+/// The log message of a known crash of etcd 3.5: a compaction removes data that the index still refers to, usually in a
+/// race with a put. This happens in a few sequences of each run.
 const KNOWN_ETCD_CRASH: &str = "range failed to find revision pair";
-/// The highest number of programs in which etcd may crash.
+/// The maximum number of operation sequences in which etcd may crash.
 const MAX_CRASHED: usize = 3;
 
-/// Runs each half of the programs on its own servers, because a program mostly waits for answers.
+/// Runs `count` operation sequences. Each half runs concurrently on its own servers, because a sequence mostly waits
+/// for responses.
 async fn run_sequences(setup: &Setup, members: usize, seed: u64, count: u64) {
     let crashed = RefCell::default();
     let run = |range| run_range(setup, members, seed, range, &crashed);
     tokio::join!(run(0..count / 2), run(count / 2..count));
 }
 
-/// Runs a range of programs. When etcd crashes by its known bug, the program runs again on new servers. After a second
-/// crash it is skipped: all answers before the crash were the same. `crashed` has all programs in which etcd has
-/// crashed.
+/// Runs the operation sequences with the indexes in `range`. If etcd hits its known crash, the sequence is repeated on
+/// new servers. After a second crash it is skipped, since all responses before the crash matched. `crashed` collects
+/// the indexes of the sequences in which etcd crashed.
 async fn run_range(setup: &Setup, members: usize, seed: u64, range: Range<u64>, crashed: &RefCell<Vec<u64>>) {
     let mut servers = setup.start_members(members, seed).await;
     servers.prepare().await.expect("both servers can be prepared");

@@ -1,4 +1,4 @@
-//! Idle, half-closed and dead connections, and the addresses of listeners. Timeouts of a minute and more are tested in
+//! Tests idle, half-closed and dead connections, and listen addresses. Timeouts of a minute or more are tested in
 //! `src/api/front/connection/tests.rs`, where the clock is paused.
 
 use std::fs;
@@ -12,15 +12,15 @@ use crate::support::ports::free_port;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{until, wait_for};
 
-/// More than the limits for metrics and for other members.
+/// Exceeds the connection limits of the metrics port and the peer port.
 const IDLE_CONNECTIONS: usize = 100;
 /// Codes in `/proc/net/tcp`: the state of an established connection, and the timer for keepalive probes.
 const ESTABLISHED_STATE: &str = "01";
 const KEEPALIVE: &str = "02";
-/// In hundredths of a second, as in `/proc/net/tcp`.
+/// The idle time before a TCP keepalive probe, in hundredths of a second, as in `/proc/net/tcp`.
 const KEEPALIVE_TIME: i64 = 3000;
 
-/// A server with its port for metrics.
+/// Starts a server with a separate metrics listener. Returns the server and its metrics port.
 async fn serve(binary: &Path) -> (Server, u16) {
     let metrics_port = free_port();
     let metrics = format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}");
@@ -47,7 +47,8 @@ fn tcp_timer(server_port: u16, client: &TcpStream) -> Option<(String, i64)> {
     })
 }
 
-/// Otherwise load balancers drop idle watches, and dead clients keep their connections for hours.
+/// Without TCP keepalive probes, load balancers would drop idle watches, and dead clients would keep their connections
+/// for hours.
 #[tokio::test]
 async fn silent_connections_are_probed_after_30_seconds() {
     let test = "silent_connections_are_probed_after_30_seconds";
@@ -68,7 +69,7 @@ async fn silent_connections_are_probed_after_30_seconds() {
     }
 }
 
-/// `nc -N` and busybox's wget close it after the request.
+/// `nc -N` and busybox's wget close their sending side after the request.
 #[tokio::test]
 async fn half_closed_connections_get_a_response() {
     let server = serve(decklog_program()).await;
@@ -117,7 +118,8 @@ async fn headers_are_checked_as_in_etcd() {
     }
 }
 
-/// Kubernetes restarts a member whose probe gets no answer.
+/// Idle connections must not use up the connection limit, because Kubernetes restarts a member whose probe gets no
+/// response.
 #[tokio::test]
 async fn idle_connections_do_not_block_probes_or_members() {
     let server = serve(decklog_program()).await;
@@ -126,7 +128,7 @@ async fn idle_connections_do_not_block_probes_or_members() {
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n");
         let open = (0..IDLE_CONNECTIONS).map(|number| {
             let mut stream = http_client::connect(port);
-            // Half of them have served a request, and are kept alive.
+            // Half of the idle connections have served a request, and are kept alive.
             if number % 2 == 0 {
                 stream.write_all(request.as_bytes()).expect("the server reads");
                 assert_ne!(stream.read(&mut [0; 1024]).expect("the server answers"), 0);
@@ -139,7 +141,7 @@ async fn idle_connections_do_not_block_probes_or_members() {
     }
 }
 
-/// Whether a server with these client URLs answers on IPv4 and on IPv6. `None` if it does not start.
+/// Returns whether a server that listens on `urls` responds on IPv4 and on IPv6, or `None` if it does not start.
 async fn families_served_at(binary: &Path, urls: &str) -> Option<[bool; 2]> {
     let mut launch = Launch::new(binary, &[]);
     let port = launch.client_port;
@@ -153,7 +155,7 @@ async fn families_served_at(binary: &Path, urls: &str) -> Option<[bool; 2]> {
     if !has_started {
         return None;
     }
-    // etcd logs that it is ready before it answers requests.
+    // etcd logs that it is ready before it responds to requests.
     until("the server answers", async || ["127.0.0.1", "::1"].iter().any(|host| responds(host, port))).await;
     Some(["127.0.0.1", "::1"].map(|host| responds(host, port)))
 }
@@ -178,7 +180,7 @@ async fn wildcard_addresses_include_ipv4_and_ipv6() {
         (any_ipv6.to_owned(), true, Some([true, true])),
         (format!("{loopback},{loopback_ipv6}"), true, Some([true, true])),
         (format!("{any_ipv4},{any_ipv6}"), true, None),
-        // Needed by earlier releases, whose wildcard address did not include IPv6.
+        // Earlier Decklog releases needed this combination, because their wildcard address did not include IPv6.
         (format!("{any_ipv4},{loopback_ipv6}"), false, Some([true, true])),
     ] {
         if urls.contains("[::") && !has_ipv6 {

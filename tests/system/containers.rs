@@ -1,5 +1,5 @@
-//! Starts the image and the compose file of `deploy/`: three containers on a network of their own. One is isolated and
-//! reconnected. All names contain this process's id, and the test always removes everything.
+//! Tests the image and the compose file in `deploy/` with three containers on their own network. One container is
+//! isolated and then reconnected. All names contain this process's ID, and the test always removes what it created.
 
 use std::fs;
 use std::path::PathBuf;
@@ -40,7 +40,7 @@ fn docker(args: &[&str]) -> String {
     stdout_of(Command::new("docker").args(args))
 }
 
-/// Returns true when a Docker engine answers. Without one, even the gate may skip this test.
+/// Checks whether a Docker engine responds. Without one, the test is skipped, even in CI.
 fn has_engine() -> bool {
     let version = Command::new("docker").args(["version", "--format", "{{.Server.Version}}"]).output();
     let responds = version.is_ok_and(|output| output.status.success());
@@ -151,7 +151,7 @@ impl Project {
         .await;
     }
 
-    /// The log of the member so far.
+    /// Returns the log output of a service's container so far.
     fn log(&self, service: &str) -> String {
         run(Command::new("docker").args(["logs", &self.container(service)])).stderr_text()
     }
@@ -197,7 +197,8 @@ impl Project {
 }
 
 impl Drop for Project {
-    /// This must not panic, because it also runs during the panic of a failed test.
+    /// Removes the project's containers, networks, volumes and image. Must not panic, because it also runs while a
+    /// failed test unwinds.
     fn drop(&mut self) {
         let failed = std::thread::panicking();
         let run = |args: &[&str]| Command::new("docker").args(args).output();

@@ -1,5 +1,6 @@
-//! `decklog import`, `decklog export` and `--take-over`, on directories that real etcd has written. The judge is etcd, on
-//! a copy of the directory. `crash::conversion` cuts the power during a conversion.
+//! Tests `decklog import`, `decklog export` and `--take-over` on data directories that real etcd has written. The
+//! expected contents come from etcd, running on a copy of the directory. `crash::conversion` simulates power loss
+//! during a conversion.
 
 pub mod cluster;
 mod entries;
@@ -20,11 +21,11 @@ use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
-/// A lone member of etcd waits for an election timeout at each start.
+/// Flags that speed up tests. A single etcd member waits for an election timeout at each startup.
 const FAST_FLAGS: [&str; 3] = ["--heartbeat-interval=20", "--election-timeout=200", "--bcrypt-cost=4"];
 const WRITERS: usize = 8;
 
-/// The programs of real etcd.
+/// The binaries of real etcd.
 pub struct Etcd {
     pub server: PathBuf,
     etcdctl: PathBuf,
@@ -32,7 +33,7 @@ pub struct Etcd {
     login: Vec<&'static str>,
 }
 
-/// Clients that put new keys until their server ends.
+/// Clients that put new keys until a put fails, usually because their server has exited.
 struct Load {
     writers: JoinSet<Vec<String>>,
     acknowledged: Arc<AtomicU64>,
@@ -47,7 +48,7 @@ impl Etcd {
         })
     }
 
-    /// Such as "3.5.30".
+    /// Returns etcd's version, such as "3.5.30".
     pub fn version(&self) -> String {
         let text = run(Command::new(&self.server).arg("--version")).stdout_text();
         text.split_whitespace().nth(2).expect("it begins with `etcd Version:`").to_owned()
@@ -57,7 +58,7 @@ impl Etcd {
         Launch::new(&self.server, &[&FAST_FLAGS, flags].concat())
     }
 
-    /// The same member, run by etcd.
+    /// Returns settings that run the member of `launch` with etcd's binary.
     pub fn as_etcd(&self, launch: &Launch) -> Launch {
         Launch { program: self.server.clone(), ..launch.clone() }
     }
@@ -135,16 +136,16 @@ impl Load {
     }
 }
 
-/// The same member, run by Decklog.
+/// Returns settings that run the member of `launch` with Decklog's binary and additional `flags`.
 pub fn as_decklog(launch: &Launch, flags: &[&str]) -> Launch {
     let more_flags = launch.more_flags.iter().cloned().chain(flags.iter().map(ToString::to_string)).collect();
     Launch { program: decklog_program().to_owned(), more_flags, ..launch.clone() }
 }
 
-/// The same member, on a copy of its files.
+/// Copies the working directory of `launch`, and returns settings that run the same member on the copy.
 pub fn copy_of(launch: &Launch) -> Launch {
     let temp_dir = tempfile::tempdir().expect("a temporary folder");
-    // Most of etcd's files are holes.
+    // etcd's files are mostly empty, so the copy is sparse.
     let copied = run(Command::new("cp")
         .args(["-a", "--sparse=always"])
         .arg(launch.folder.path().join("."))
@@ -153,13 +154,13 @@ pub fn copy_of(launch: &Launch) -> Launch {
     Launch { folder: Arc::new(temp_dir), ..launch.clone() }
 }
 
-/// Gives a stopped member of etcd the database of an earlier copy. All later writes are then only in its log.
+/// Replaces a stopped etcd member's database with that of an earlier copy. All later writes are then only in its WAL.
 pub fn use_database_of(earlier: &Launch, launch: &Launch) {
     let [from, to] = [earlier, launch].map(|launch| launch.data_dir().join("member/snap/db"));
     std::fs::copy(from, to).expect("the database can be copied");
 }
 
-/// Makes the tokens of a member JWTs. These keep the revision of the users at the login.
+/// Configures a member to issue JWTs. Such a token keeps the auth revision from the time of the login.
 pub fn use_jwt(launch: &mut Launch) {
     std::fs::write(launch.folder.path().join("jwt-key"), [7; 32]).expect("the key can be written");
     launch.more_flags.push("--auth-token=jwt,priv-key=jwt-key,sign-method=HS256,ttl=1h".to_owned());
@@ -169,7 +170,7 @@ pub fn run(command: &mut Command) -> Output {
     CapturedProcess::run(command, "", LIMIT).expect("the program ends")
 }
 
-/// `decklog import` or `decklog export` for the directories of a member.
+/// Builds a `decklog import` or `decklog export` command for the data and WAL directories of a member.
 pub fn tool(words: &str, launch: &Launch) -> Command {
     let mut command = Command::new(decklog_program());
     command.args(words.split(' ')).arg("data").current_dir(launch.folder.path());
@@ -193,7 +194,7 @@ fn assert_has_keys(contents: &[String], keys: &[String]) {
     );
 }
 
-/// The sorted names in a folder.
+/// Returns the sorted file names in a directory.
 pub fn names_in(directory: &Path) -> Vec<String> {
     let entries = directory.read_dir().expect("the folder can be listed").flatten();
     let mut names: Vec<_> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();

@@ -1,5 +1,6 @@
-//! Members compare their data. A difference is planted by restoring one member from a snapshot with another value.
-//! The members use peer TLS. `cluster/no_false_alarm.rs` has the clusters without a difference.
+//! Tests the corruption checks, in which members compare their data. The tests corrupt one member by restoring it from
+//! a snapshot with a different value. The members use peer TLS. `cluster/no_false_alarm.rs` tests clusters without
+//! corruption.
 
 mod standby;
 mod tables;
@@ -27,7 +28,7 @@ use crate::support::until::{LIMIT, until, wait_for};
 const PERIODIC_CHECK: &str = "--experimental-corrupt-check-time=100ms";
 const STARTUP_CHECK: &str = "--feature-gates=InitialCorruptCheck=true";
 const INCONSISTENCY_MESSAGE: &str = "found data inconsistency with peers";
-/// The flags that a restore shares with its server.
+/// The flags that `snapshot restore` takes from the command line of the member being restored.
 const RESTORE_FLAGS: [&str; 4] =
     ["--name=", "--data-dir=", "--initial-cluster=", "--initial-advertise-peer-urls="];
 
@@ -66,7 +67,8 @@ impl DivergentSnapshots {
         self.dir.path().join(value)
     }
 
-    /// Restores a cluster. Each member has its program and its value. etcd's `etcdutl` must be next to it.
+    /// Restores a cluster without starting it. `members` lists each member's binary and snapshot name. For an etcd
+    /// member, `etcdutl` must be in the same directory as the etcd binary.
     fn restore(&self, members: &[(&Path, &str)], flags: &[&str]) -> Vec<Launch> {
         let mut launches: Vec<_> = members.iter().map(|(binary, _)| Launch::new(binary, flags)).collect();
         let url = |launch: &Launch| format!("https://127.0.0.1:{}", launch.peer_port);
@@ -92,7 +94,7 @@ impl DivergentSnapshots {
         launches
     }
 
-    /// Three members of Decklog. The last one has the wrong value.
+    /// Restores three Decklog members, the last of them from the snapshot with the wrong value.
     fn restore_three(&self, flags: &[&str]) -> Vec<Launch> {
         self.restore(&["right", "right", "wrong"].map(|value| (decklog_program(), value)), flags)
     }
@@ -146,7 +148,7 @@ async fn first_alarms(server: &Server) -> Vec<u64> {
     raised.unwrap_or_else(|| panic!("there is no alarm:\n{}", server.launch.log()))
 }
 
-/// The number of checks of one kind with this result, on all these servers.
+/// Returns the number of corruption checks of kind `check` that had `result`, summed over `servers`.
 fn checks(servers: &[Server], check: &str, result: &str) -> f64 {
     let count = |server: &Server| {
         let scrape = Scrape::parse(&http_client::get(server.launch.client_port, "/metrics").body);
@@ -155,7 +157,7 @@ fn checks(servers: &[Server], check: &str, result: &str) -> f64 {
     servers.iter().filter_map(count).sum()
 }
 
-/// Waits until the server fails because of its data.
+/// Waits for the server to exit, and asserts that the cause is a data inconsistency with its peers.
 async fn assert_stops(server: Server) {
     let (status, launch) = server.ended().await;
     let log = launch.log();
@@ -166,7 +168,7 @@ async fn assert_stops(server: Server) {
 async fn periodic_check_identifies_the_corrupt_member() {
     let snapshots = DivergentSnapshots::new().await;
     let launches = snapshots.restore_three(&[PERIODIC_CHECK]);
-    // The leader is one of the first two.
+    // Starting only the two intact members makes one of them the leader.
     let mut servers = start_all(&launches[..2]).await;
     until("a check finds a member missing", async || checks(&servers, "periodic", "incomplete") > 0.0).await;
     assert_eq!(alarms(&servers[0]).await, [0; 0]);
@@ -200,7 +202,7 @@ async fn a_compaction_reveals_the_member_that_differs() {
         start_all(&snapshots.restore_three(&["--experimental-compact-hash-check-time=100ms", STEADY])).await;
     let revision = put(&servers[0], "d", "new").await.expect("the key is put");
     assert_eq!(alarms(&servers[0]).await, [0; 0]);
-    // No write follows, so the present data is also that of the compaction.
+    // No write follows, so the compaction's revision is also the current revision.
     compact(&servers[0], revision).await;
     assert_eq!(first_alarms(&servers[0]).await, [id(&servers[2]).await]);
 }
@@ -229,19 +231,20 @@ async fn a_member_that_differs_does_not_start() {
     let mut servers = start_all(&[with_flag(&launches[0], STARTUP_CHECK), launches[1].clone()]).await;
     assert_stops(Server::spawn(with_flag(&launches[2], "--experimental-initial-corrupt-check"))).await;
     assert_eq!(alarms(&servers[0]).await, [0; 0]);
-    // Without a majority, neither of two members is known to be right.
+    // When only two members run and they disagree, neither is known to be right, so even the intact one refuses to
+    // start.
     drop(servers.remove(0));
     let wrong = Server::launch(launches[2].clone()).await;
     drop(servers);
     assert_stops(Server::spawn(with_flag(&launches[1], STARTUP_CHECK))).await;
-    // A member that hangs does not delay a start that a majority confirms.
+    // A hanging member does not delay the startup of a member whose data a majority confirms.
     let _second = Server::launch(launches[1].clone()).await;
     wrong.signal("STOP");
     let with_long_timeout = with_flag(&with_flag(&launches[0], STARTUP_CHECK), "--election-timeout=50000");
     Server::launch(with_long_timeout).await;
 }
 
-/// Talos passes each gate in a flag of its own, and its users cannot change that.
+/// Talos passes each feature gate in a separate `--feature-gates` flag, and its users cannot change that.
 #[tokio::test]
 async fn repeated_feature_gate_flags_stop_a_corrupt_member() {
     let snapshots = DivergentSnapshots::new().await;
@@ -262,7 +265,8 @@ async fn the_doctor_compares_the_data_on_request() {
     }
 }
 
-/// The writes between the doctor's two samples are far more than the five that the member lacks.
+/// `decklog doctor` must find a member that lacks five revisions, although far more writes occur between its two
+/// samples.
 #[tokio::test]
 async fn the_doctor_finds_lost_revisions_among_writes() {
     let snapshots = DivergentSnapshots::without_snapshots();

@@ -1,8 +1,9 @@
-//! Crash tests with real processes. Every acknowledged write survives a crash or damaged files, or the next start is
-//! refused.
+//! Crash tests with real processes. Every acknowledged write must survive a crash or file corruption, or the server
+//! must refuse to start.
 //!
-//! After a kill, the system still has all written data in memory. So `trace.c` records every write, rename and sync of
-//! the server. From this trace, a test builds the disk after a power cut: all synced bytes, and any part of the rest.
+//! A kill loses no written data, because the page cache survives. To simulate a power loss (a *power cut*, or *cut*),
+//! `trace.c` therefore records every write, rename and fsync of the server. From this trace, a test builds the disk
+//! after a cut: all fsynced bytes, and any subset of the others.
 
 mod conversion;
 mod damaged_files;
@@ -45,7 +46,7 @@ const WRITERS: usize = 4;
 /// Duration of the load before a kill, in milliseconds.
 const LOAD_MILLIS: std::ops::Range<u64> = 20..300;
 
-/// Kills the server under load repeatedly, and checks all data after each start.
+/// Kills the server under load repeatedly, and checks all data after each restart.
 #[tokio::test]
 async fn killed_server_keeps_acknowledged_writes() {
     let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");

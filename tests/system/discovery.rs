@@ -1,4 +1,5 @@
-//! Discovery of members by DNS and by a discovery service. `discovery.sh` runs the cluster in its own namespaces.
+//! Tests member discovery through DNS and through a discovery service. `discovery.sh` runs the cluster in its own Linux
+//! namespaces.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +9,8 @@ use crate::support::peers::{peer_or_skip, skip_on_this_machine};
 use crate::support::server::decklog_program;
 use crate::support::until::LIMIT;
 
-/// The script's output for three members of a program, or `None` if namespaces cannot be created.
+/// Runs `discovery.sh` with three members of `binary`. Returns its output, or `None` if a tool is missing or namespaces
+/// cannot be created.
 fn discover(binary: &Path, method: &str) -> Option<String> {
     run_script("discovery.sh", binary, method)
 }
@@ -34,7 +36,7 @@ fn run_script(script: &str, binary: &Path, case: &str) -> Option<String> {
     Some(output.stdout_text().to_owned())
 }
 
-/// The output contains the member IDs, which must match those of etcd.
+/// The script's output contains the member IDs, which must match those that etcd derives.
 #[test]
 fn dns_discovery_finds_all_members() {
     let Some(output) = discover(decklog_program(), "dns") else { return };
@@ -44,7 +46,8 @@ fn dns_discovery_finds_all_members() {
     }
 }
 
-/// etcd 3.5 lacks this service. A fourth member is refused, and a restart works without the service.
+/// Runs only with Decklog, because etcd 3.5 lacks this kind of discovery service. A fourth member is refused, and a
+/// restart works without the service.
 #[test]
 fn discovery_service_finds_all_members() {
     let Some(output) = discover(decklog_program(), "service") else { return };

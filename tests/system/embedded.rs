@@ -1,4 +1,4 @@
-//! Members that run within the process of the test.
+//! Tests embedded members, which run inside the test process.
 
 use std::fs;
 use std::net::TcpStream;
@@ -19,7 +19,7 @@ async fn connect(member: &EmbeddedMember) -> Channel {
     Channel::from_shared(member.endpoint().to_owned()).expect("a URL").connect().await.expect("it serves")
 }
 
-/// Returns the new revision.
+/// Puts a key, and returns the new revision.
 async fn put(channel: &Channel) -> i64 {
     let request = pb::PutRequest { key: "a".into(), ..Default::default() };
     let response = KvClient::new(channel.clone()).put(request).await.expect("it is written");
@@ -40,7 +40,7 @@ async fn members_keep_their_own_data_through_restarts() {
     assert_eq!([put(&to_one).await, put(&to_one).await, put(&to_other).await], [2, 3, 2]);
     EmbeddedMember::start(dir.path().join("one")).expect_err("the directory is in use");
 
-    // The client stays connected, and cannot react, because these calls block its thread.
+    // The client stays connected but cannot react to the shutdown, because `stop` and `start` block its thread.
     one.stop().expect("it stops");
     let again = start("one");
     let to_one = connect(&again).await;
@@ -75,7 +75,7 @@ async fn a_member_leaves_its_process_as_it_was() {
         assert!(output.stdout_text().contains(" 1 passed"), "{}", output.stdout_text());
         return assert_eq!(output.stderr_text(), "");
     }
-    // The C library takes a signal above 31 when the first thread starts.
+    // Ignore signals above 31, because the C library installs a handler for one of them when the first thread starts.
     let handled_signals = || {
         let status = fs::read_to_string("/proc/self/status").expect("Linux has it");
         let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).expect("a mask");

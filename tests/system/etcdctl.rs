@@ -1,5 +1,6 @@
-//! Runs scripts of etcdctl commands against real etcd and Decklog, and expects the same output. Our own etcdctl runs
-//! them, too, and must print the same as the real one. `etcdctl/scripts` has one script for each subject.
+//! Runs scripts of etcdctl commands against real etcd and Decklog, and expects the same output. Decklog's built-in
+//! etcdctl also runs the scripts, and must print the same output as the real etcdctl. `etcdctl/scripts` has one script
+//! per subject.
 
 pub mod builtin;
 mod check;
@@ -20,14 +21,15 @@ use crate::support::server::{Server, decklog_program};
 use script::Script;
 use side::Side;
 
-/// Additional flags of the two servers.
+/// Additional flags for the etcd and Decklog servers.
 #[derive(Default)]
 struct Flags<'a> {
     etcd: &'a [&'a str],
     decklog: &'a [&'a str],
 }
 
-/// Runs a script on both servers. Panics with every step that fails or differs.
+/// Runs a script against etcd and Decklog, with both the real and the built-in etcdctl. Panics with a list of every
+/// step that fails or differs.
 async fn compare(test: &str, script: &str, flags: Flags<'_>) {
     let (Some(etcd), Some(etcdctl)) = (peer_or_skip(test, "etcd"), peer_or_skip(test, "etcdctl")) else {
         return;

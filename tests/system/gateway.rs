@@ -1,4 +1,4 @@
-//! JSON over HTTP. Each request goes to etcd and to Decklog, and both must give the same answer.
+//! Tests the JSON gateway. Each request goes to etcd and to Decklog, and the responses must match.
 
 mod hang_ups;
 mod requests;
@@ -69,10 +69,10 @@ const INVALID: &[(&str, &str)] = &[
     ("kv/range", r#"["key"]"#),
 ];
 
-/// Bodies that are no message. They are sent to all paths, and must have no effect.
+/// Bodies that are not JSON objects. They are sent to all paths, and must have no effect.
 const MALFORMED: [&str; 4] = ["{", "[]", "7", r#""text""#];
 
-/// The status and JSON, without fields that differ between any two servers, or are new in etcd 3.6.
+/// Returns the status and JSON body, without the fields that differ between any two servers or are new in etcd 3.6.
 fn comparable(response: &HttpResponse) -> (u16, Value) {
     let mut value: Value =
         serde_json::from_str(&response.body).unwrap_or_else(|error| panic!("{error}: {response:?}"));
@@ -119,7 +119,7 @@ async fn json_responses_match_etcd() {
         assert!(found.body.contains("\"error\":\"") && found.body.contains("\"message\":\""), "{found:?}");
     }
     assert_eq!(GATEWAY_PATHS.len(), 51);
-    // etcd does not answer these requests to streams.
+    // The watch and keepalive streams are skipped, because etcd does not respond to malformed bodies on them.
     for (path, ..) in GATEWAY_PATHS.iter().filter(|(path, ..)| !matches!(*path, "watch" | "lease/keepalive"))
     {
         for body in MALFORMED {
@@ -225,7 +225,7 @@ async fn watch_responses_arrive_as_lines() {
     }
 }
 
-/// The status and the error text of an answer.
+/// Returns the HTTP status and the error message of a response.
 fn status_and_error(response: &HttpResponse) -> (u16, String) {
     let value: Value = serde_json::from_str(&response.body).unwrap_or_default();
     // In streams, the error is one level deeper.
@@ -255,7 +255,7 @@ fn errors_by_user(port: u16) -> Vec<(String, (u16, String))> {
         ("idle", &format!("Authorization: {idle}\r\n")),
     ] {
         for (path, ..) in GATEWAY_PATHS {
-            // A watch does not end. The other calls have different access rules or error texts than in etcd 3.5.
+            // Skip watches, which do not end, and the calls whose access rules or error texts differ from etcd 3.5.
             if ["watch", "maintenance/status", "auth/status", "election/observe"].contains(path) {
                 continue;
             }
@@ -269,7 +269,8 @@ fn errors_by_user(port: u16) -> Vec<(String, (u16, String))> {
     errors
 }
 
-/// `tests/system/cluster/users.rs` has the table of all permissions.
+/// Compares the authorization errors of JSON calls with etcd's. `tests/system/cluster/users.rs` tests the full table of
+/// permissions.
 #[tokio::test]
 async fn json_calls_have_the_permissions_of_their_token() {
     let Some(etcd) = peer_or_skip("json_calls_have_the_permissions_of_their_token", "etcd") else { return };
@@ -291,7 +292,8 @@ async fn json_calls_have_the_permissions_of_their_token() {
     assert!(differences.is_empty(), "{} of {}:\n{}", differences.len(), found.len(), differences.join("\n"));
 }
 
-/// Debian builds etcd 3.5 with the gateway of 3.6, so it cannot show the fields that the releases of 3.5 send.
+/// Debian builds etcd 3.5 with the gateway of 3.6, so the installed etcd cannot be the reference for the fields that
+/// upstream 3.5 releases send.
 #[tokio::test]
 async fn stream_error_has_the_code_fields_of_all_etcd_versions() {
     let server = Server::start(decklog_program(), &[]).await;
@@ -301,7 +303,7 @@ async fn stream_error_has_the_code_fields_of_all_etcd_versions() {
     assert_eq!(codes, [3, 3, 400].map(Some), "{response:?}");
 }
 
-/// It is sent in several frames.
+/// A large watch event is sent in several frames, which must form a single websocket message.
 #[tokio::test]
 async fn a_large_event_is_one_websocket_message() {
     let (server, value) = (Server::start(decklog_program(), &[]).await, "QUJD".repeat(100_000));

@@ -1,4 +1,4 @@
-//! The HTTP endpoints, the limits of requests, and invalid input in HTTP/1 and HTTP/2.
+//! Tests the HTTP endpoints, request size limits, and invalid HTTP/1 and HTTP/2 input.
 
 mod endpoints;
 mod invalid_input;

@@ -1,5 +1,5 @@
 //! Runs real Kubernetes on a cluster of three members, over TLS with client certificates. Two API servers share the
-//! cluster. One answers most requests from its cache, and the other one sends all reads to the store.
+//! cluster. One serves most requests from its watch cache, and the other sends all reads to Decklog.
 
 mod control_plane;
 mod faulty_standby;
@@ -39,7 +39,7 @@ const MEMBERS: [&str; 3] = ["a", "b", "c"];
 pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const EVENTS: &str = "/api/v1/namespaces/default/events";
 const SHARED: &str = "/api/v1/namespaces/default/configmaps/shared";
-/// The leader is killed after this number of changes. The test ends after three times as many.
+/// The leader is killed after this many changes to the shared object. The test ends after three times as many.
 const CHANGES: usize = 20;
 
 /// An API server, with a proxy that offers it over plain HTTP on loopback.
@@ -50,7 +50,7 @@ pub struct ApiServer {
     port: u16,
     /// The port of the API server.
     secure_port: u16,
-    /// The folder has the server's tokens and its self-signed certificate.
+    /// Contains the API server's token file and its self-signed certificate.
     dir: TempDir,
 }
 
@@ -60,7 +60,8 @@ impl ApiServer {
         Self::start_on(binaries, &store.urls, &store.authority, more_flags)
     }
 
-    /// The same for any members with these client URLs.
+    /// Starts kube-apiserver and its proxy, kubectl, on the members with the client URLs `urls`, without waiting until
+    /// they are ready.
     pub fn start_on(
         (api_server, kubectl): (&Path, &Path),
         urls: &[String],
@@ -87,7 +88,7 @@ impl ApiServer {
         format!("https://127.0.0.1:{}", self.secure_port)
     }
 
-    /// The path of a file in the server's folder.
+    /// Returns the path of a file in the API server's directory.
     fn file(&self, name: &str) -> String {
         self.dir.path().join(name).display().to_string()
     }
@@ -102,7 +103,8 @@ impl ApiServer {
         http_client::raw(self.port, request.as_bytes())
     }
 
-    /// The status and the object of the answer. Without an answer, the status is 0.
+    /// Sends a request to the API server. Returns the response's status and JSON body, or status 0 if there is no
+    /// response.
     pub fn request(&self, method: &str, path: &str, object: &Value) -> (u16, Value) {
         match self.send(method, path, &object.to_string()) {
             Ok(response) => (response.status, serde_json::from_str(&response.body).unwrap_or_default()),
@@ -114,7 +116,7 @@ impl ApiServer {
         self.request("GET", path, &Value::Null)
     }
 
-    /// Changes only the given fields. Returns the status of the answer.
+    /// Changes only the given fields, using a JSON merge patch. Returns the response's status.
     fn merge(&self, path: &str, fields: &Value) -> u16 {
         self.request("PATCH", path, fields).0
     }
@@ -124,8 +126,8 @@ impl ApiServer {
         assert!(is_ready.is_some(), "the API server is not ready; {}", self.server.output_so_far());
     }
 
-    /// Adds a field to the shared object as controllers do: read, replace, and retry after a conflict.
-    /// A write without an answer may have succeeded.
+    /// Adds a field to the shared object as controllers do: read, replace, and retry after a conflict. Only a read
+    /// confirms success, because a write that got no response may have succeeded.
     fn add_field(&self, field: &str) {
         let deadline = Instant::now() + LIMIT;
         while Instant::now() < deadline {
@@ -154,7 +156,7 @@ impl ApiServer {
             );
             let shared = "fieldSelector=metadata.name%3Dshared";
             let path = format!("{CONFIG_MAPS}?watch=1&timeoutSeconds=2&{shared}&resourceVersion={version}");
-            // After a refused or broken watch, the next one delivers the rest.
+            // If a watch is refused or breaks, the next watch delivers the remaining events.
             let response = self.send("GET", &path, "").ok().filter(|response| response.status == 200);
             let events = response.map_or_else(String::new, |response| response.body);
             for event in events.lines() {
@@ -180,7 +182,7 @@ fn field_count(object: &Value) -> usize {
     object["data"].as_object().map_or(0, serde_json::Map::len)
 }
 
-/// The flags of an API server with its files in `folder`.
+/// Writes the token file for an API server whose files are in `dir`, and returns the server's flags.
 fn flags(urls: &[String], authority: &Authority, dir: &Path, port: u16) -> Vec<String> {
     let at = |name: &str| dir.join(name).display().to_string();
     std::fs::write(at("tokens"), "secret,admin,1,\"system:masters\"\n").expect("the file can be written");
@@ -321,7 +323,8 @@ async fn check_changes_while_the_leader_dies(apis: &[Arc<ApiServer>; 2], members
 /// Objects that are created while a client reads page after page must not appear on any page.
 fn check_pages_share_a_revision(api: &ApiServer) {
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "pages"}});
-    api.request("POST", "/api/v1/namespaces", &namespace); // For the second API server, the namespace exists.
+    // The namespace already exists when the second API server is checked, so the status is ignored.
+    api.request("POST", "/api/v1/namespaces", &namespace);
     let all = "/api/v1/namespaces/pages/configmaps";
     let names: Vec<String> = (10..22).map(|number| format!("n{number}")).collect();
     for name in &names {

@@ -1,4 +1,4 @@
-//! Clients that request all pairs at once, and read the answer slowly.
+//! Tests clients that request all key-value pairs at once, and read the response slowly.
 
 use bytes::{Bytes, BytesMut};
 use decklog::wire::KeyValue;
@@ -16,16 +16,18 @@ use crate::support::server::{Server, decklog_program};
 
 const KEYS: i64 = 2000;
 const VALUE_BYTES: usize = 32 << 10;
-/// Ranges of 64 MiB each. As many transactions have two such ranges, and every second one writes.
+/// The number of clients that each request a range of 64 MiB. The same number send a transaction with two such ranges,
+/// and every second transaction also writes.
 const CLIENTS: u32 = 24;
-/// The memory for each answer: the part that is being sent, and some overhead.
+/// The memory allowed per open response: the part that is being sent, plus some overhead.
 const BYTES_PER_RESPONSE: f64 = 12e6;
 
-/// Calls a method of KV on a new connection, and reads only the headers of the answer.
+/// Calls a method of the KV service on a new connection, and reads only the response headers.
 async fn start_call(server: &Server, method: &str, request: &impl Message) -> RecvStream {
     let address = format!("127.0.0.1:{}", server.launch.client_port);
     let connection = TcpStream::connect(&address).await.expect("the server listens");
-    // As in every gRPC client. Otherwise updates of the window wait for delayed acknowledgements, 40 ms each.
+    // Disable Nagle's algorithm, as every gRPC client does. With it, each window update would wait 40 ms for a delayed
+    // acknowledgement.
     connection.set_nodelay(true).expect("every socket has this option");
     let (mut client, connection) = h2::client::handshake(connection).await.expect("the server speaks HTTP/2");
     tokio::spawn(connection);
@@ -40,7 +42,7 @@ async fn start_call(server: &Server, method: &str, request: &impl Message) -> Re
     response.await.expect("an answer").into_body()
 }
 
-/// Starts the calls of all clients, with the requests in turn, and checks the memory of their answers.
+/// Starts one call per client, cycling through `requests`, and checks how much memory the unread responses take.
 async fn start_calls(server: &Server, method: &str, requests: &[impl Message]) -> Vec<RecvStream> {
     let memory = server.metric("process_resident_memory_bytes");
     let mut responses = Vec::new();
@@ -90,14 +92,14 @@ async fn large_responses_take_little_memory_and_survive_compaction() {
     let mut txns = start_calls(&server, "Txn", &[txn(2), writing]).await;
     let refused = kv.txn(txn(128)).await.expect_err("8 GiB do not fit in a message");
     assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
-    // Deletes and compacts all pairs of the open answers.
+    // Delete and compact all key-value pairs that the open responses contain.
     let delete = pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let deleted = kv.delete_range(delete).await.expect("the server answers").into_inner();
     let revision = deleted.header.expect("a header").revision;
     kv.put(pb::PutRequest { key: "new".into(), ..Default::default() }).await.expect("the server answers");
     let compaction = pb::CompactionRequest { revision: revision + 1, physical: false };
     kv.compact(compaction).await.expect("the server answers");
-    // All are read at the same time, because a compaction waits only 30 s for an answer that nobody reads.
+    // Read the responses concurrently, because a compaction waits only 30 s for a response that is not being read.
     let (mut responses, read_only, written) = tokio::join!(
         futures_util::future::join_all(ranges.into_iter().take(3).map(read_response)),
         read_response::<pb::TxnResponse>(txns.remove(0)),

@@ -1,4 +1,5 @@
-//! The needs of a large store, at a small size: the load of a profile, slow compactions, and the warning about its memory.
+//! Tests, at a reduced scale, behaviour that matters for large stores: the `bench kube --profile` load, slow
+//! compactions, and the warning about insufficient memory.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,7 +13,7 @@ use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
-/// Runs a profile with 250 pods and 2000 old events. Checks that no request fails.
+/// Runs `bench kube --profile` with 250 pods and 2000 old events. Checks that no request fails.
 fn run_profile(server: &Server, seconds: &str) -> Value {
     let mut command = Command::new(decklog_program());
     command.args(["bench", "kube", "--json", "--profile=5000", "--endpoint", &server.launch.client_url()]);
@@ -65,7 +66,7 @@ async fn a_quota_beyond_the_memory_gets_a_warning() {
     assert!(!warns(&large), "{}", large.launch.log());
 }
 
-/// Prevents this bug: each compaction replaced the running one, so none ended if they came faster than they finished.
+/// A new compaction must not replace the running one, or none would finish when they arrive faster than they complete.
 #[tokio::test]
 async fn slow_compactions_finish_although_more_arrive() {
     let flags =
@@ -74,7 +75,7 @@ async fn slow_compactions_finish_although_more_arrive() {
     let mut kv = KvClient::new(server.channel.clone());
     until("a compaction has ended", async || {
         let mut revision = 0;
-        // Each value fills a block, which takes a slice of its own.
+        // Each value fills a storage block, and the compaction handles only one block between pauses.
         for _ in 0..15 {
             let put =
                 PutRequest { key: "key".into(), value: vec![7; 16 << 10].into(), ..PutRequest::default() };
@@ -94,7 +95,8 @@ fn io_bytes(server: &Server) -> [u64; 2] {
     ["rchar: ", "wchar: "].map(|name| number(name).expect("the kernel counts them"))
 }
 
-/// Prevents this bug: the first compaction read all values again, and each one copied the neighbours of what it dropped.
+/// The first compaction after a restart must not read all values again, and no compaction may copy the neighbours of
+/// the values that it drops.
 #[tokio::test]
 async fn compactions_read_and_write_only_what_they_drop() {
     const VALUES: u64 = 2000;
@@ -108,7 +110,8 @@ async fn compactions_read_and_write_only_what_they_drop() {
         });
         futures_util::future::join_all(puts).await.into_iter().max().expect("there are keys")
     };
-    // It also moves the last batch of values.
+    // Compacts, and returns the bytes read and written, in units of one value. The counts include writing the last
+    // batch of puts to the store.
     let compaction_io_in_values = async |server: &Server, revision| {
         let (before, compact) = (io_bytes(server), CompactionRequest { revision, physical: true });
         KvClient::new(server.channel.clone()).compact(compact).await.expect("it is compacted");
@@ -128,7 +131,8 @@ async fn compactions_read_and_write_only_what_they_drop() {
     assert!(read < 300 && written < 300, "{read} values were read and {written} written, to drop 200");
 }
 
-/// Prevents this bug: a start kept two full caches of sled, and each large value took several hundred bytes.
+/// Limits the peak memory per large value during startup and compaction. It guards against a startup that keeps two
+/// full sled caches, and against several hundred bytes of overhead per value.
 #[tokio::test]
 async fn large_values_take_little_memory() {
     const VALUES: u64 = 300_000;

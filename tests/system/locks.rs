@@ -1,5 +1,5 @@
-//! Locks and elections. Clients get their turn in the order in which they queued, even if others leave.
-//! The Go client of etcd writes its own keys, into the same queues.
+//! Tests the lock and election services. Clients acquire a lock in the order in which they queued, even if others leave
+//! the queue. etcd's Go client does not use these services, but writes its own keys into the same queues.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ async fn revoke_lease(server: &Server, id: i64) {
     LeaseClient::new(server.channel.clone()).lease_revoke(revoke).await.expect("the lease is revoked");
 }
 
-/// The number of keys below a name: the holder and the waiting clients.
+/// Returns the number of keys under a lock or election name: one for the holder, and one for each waiting client.
 async fn queue_length(server: &Server, name: &str) -> i64 {
     use decklog::wire::etcdserverpb::RangeRequest;
     use decklog::wire::etcdserverpb::kv_client::KvClient;
@@ -69,7 +69,7 @@ async fn check_lock_order(binary: &std::path::Path) {
     client.unlock(UnlockRequest { key: held }).await.expect("the lock is released");
     let (id, key) = results.recv().await.expect("the next holder");
     assert_eq!((id, key.expect("its turn")), (2, "lock/2".into()));
-    // The leases of a waiting client and of the holder end.
+    // Revoke the leases of a waiting client and of the holder.
     revoke_lease(&server, 4).await;
     revoke_lease(&server, 2).await;
     let mut ended = [results.recv().await.expect("a result"), results.recv().await.expect("a result")];
@@ -91,8 +91,8 @@ async fn locks_are_granted_in_order() {
     }
 }
 
-/// As in etcd, a repeated call that gives up leaves the queue, although an earlier call has created its key. Otherwise a
-/// client that calls in a loop with a timeout could leave a place behind for ever.
+/// As in etcd, a repeated `Lock` call that times out deletes its queue key, although an earlier call created that key.
+/// Without this rule, a client that retries in a loop with a timeout could leave its key in the queue forever.
 #[tokio::test]
 async fn a_cancelled_repeated_lock_call_leaves_the_queue() {
     let server = Server::start(decklog_program(), &[]).await;

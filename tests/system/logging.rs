@@ -1,5 +1,6 @@
-//! Log outputs that block or are full. The server continues, and the log reports how many lines are missing.
-//! Also the types of outputs, and values that contain line breaks.
+//! Tests log outputs that block or are full. The server must keep running, and the log output must report how many
+//! lines were dropped. The submodules cover the types of outputs, rotation, slow-call warnings, and values that contain
+//! line breaks.
 
 mod journal;
 mod outputs;
@@ -50,7 +51,7 @@ async fn set_alarm(server: &Server, action: AlarmAction) {
     MaintenanceClient::new(server.channel.clone()).alarm(request).await.expect("the alarm is changed");
 }
 
-/// Each of these requests logs a warning, because an alarm is active.
+/// Requests `/health` repeatedly. The NOSPACE alarm must be active, so that each request logs a warning.
 fn request_health(server: &Server, times: usize) {
     for _ in 0..times {
         let response = http_client::get(server.launch.client_port, "/health");
@@ -80,7 +81,7 @@ fn count(lines: &[Value], message: &str) -> usize {
     lines.iter().filter(|line| line["msg"] == message).count()
 }
 
-/// Prevents this bug: logging threads waited for the pipe, and all their connections with them.
+/// Threads that log must not wait for a full pipe, because that would also block all their connections.
 #[tokio::test]
 async fn blocked_pipe_does_not_stop_the_server() {
     let (mut reader, writer) = pipe().expect("a pipe");
@@ -89,7 +90,7 @@ async fn blocked_pipe_does_not_stop_the_server() {
     request_health(&server, 2000);
     set_alarm(&server, AlarmAction::Deactivate).await;
     put_and_get(&server).await;
-    // The stop succeeds, although the last lines cannot be written.
+    // The shutdown succeeds, although the last lines cannot be written.
     server.stop().await;
     let mut log = String::new();
     reader.read_to_string(&mut log).expect("valid text");
@@ -128,7 +129,7 @@ fn read_all(mut reader: PipeReader) -> String {
     text
 }
 
-/// Prevents this bug: the process aborted at the first line that did not fit.
+/// The process must not abort when a log line does not fit on the disk.
 #[tokio::test]
 async fn logging_resumes_after_a_full_disk() {
     let launch = Launch::new(decklog_program(), &[]);
@@ -166,7 +167,7 @@ async fn logging_resumes_after_a_full_disk() {
     }
 }
 
-/// Only one of the outputs can be written.
+/// Of the four log outputs, only the regular file is writable. It must still receive its lines.
 #[tokio::test]
 async fn blocked_output_does_not_block_others() {
     let (_reader, writer) = full_pipe();
@@ -186,7 +187,7 @@ fn full_pipe() -> (PipeReader, PipeWriter) {
     (reader, writer)
 }
 
-/// Prevents this bug: a broken stderr turned exit code 1 into that of a panic.
+/// A failed startup must exit with code 1 even if stderr is unwritable, and not with the exit code of a panic.
 #[tokio::test]
 async fn broken_stderr_does_not_change_the_exit_code() {
     let occupied = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");

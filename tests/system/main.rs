@@ -1,17 +1,17 @@
-//! Tests of the real binary on free loopback ports, with etcdctl and raw sockets as clients. Real etcd gets the same
-//! requests where that is possible. `cluster`, `compat`, `contract` and `crash` are larger suites, described at their
-//! top. `checker` judges the histories that clusters leave.
+//! Tests the real binary on free loopback ports, with etcdctl and raw sockets as clients. Where possible, the same
+//! requests are also sent to real etcd. `cluster`, `compat`, `contract` and `crash` are larger suites, which their own
+//! module comments describe. `checker` validates the histories that cluster tests record.
 //!
-//! `cargo nextest run --test system` runs each test in its own process. If a test fails when it is delayed, keeps the
-//! machine busy, or takes too long for the gate, name it in `.config/nextest.toml`.
+//! `cargo nextest run --test system` runs each test in its own process. If a test is timing-sensitive, CPU-intensive,
+//! or too slow for the gate (the CI suite), list it in `.config/nextest.toml`.
 //!
 //! `cargo test --test system NAME` ignores that schedule, and runs the selected tests as threads of one process. Tests
 //! must work in both ways: they take their ports from `free_port`, change no environment variables, and share nothing
 //! through statics.
 //!
-//! - `DECKLOG_PROGRAM` names the binary under test, if it is not the one that Cargo has built.
+//! - `DECKLOG_PROGRAM` specifies the binary under test, if it is not the one that Cargo has built.
 //! - `DECKLOG_SEED` and `DECKLOG_SCALE` control the random tests. See `tests/support/seeds.rs`.
-//! - A test that lacks a program or a privilege prints SKIPPED, and passes. See `support/peers.rs`.
+//! - A test that lacks a binary or a privilege prints SKIPPED, and passes. See `support/peers.rs`.
 
 mod support;
 

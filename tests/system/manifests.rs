@@ -1,5 +1,5 @@
-//! Checks the files of `deploy/`. The configuration code of the server must accept every flag and variable in them,
-//! with the intended effect.
+//! Checks the files in `deploy/`. The server's configuration code must accept every flag and environment variable in
+//! those files, with the intended effect.
 
 mod packages;
 
@@ -34,7 +34,7 @@ fn variable(text: &str) -> (OsString, OsString) {
     (name.into(), value.into())
 }
 
-/// The configuration of a first start.
+/// Loads the configuration of a member that starts for the first time.
 fn load(args: &[String], variables: &[(OsString, OsString)]) -> Config {
     match config::load(args.iter().map(OsString::from).collect(), variables, &|_| false) {
         Ok(Invocation::Serve(config)) => *config,
@@ -45,7 +45,7 @@ fn load(args: &[String], variables: &[(OsString, OsString)]) -> Config {
 
 #[test]
 fn compose_file_forms_one_cluster_of_three() {
-    // A variable of the image would conflict with the flag of the same name.
+    // An `ETCD_` variable in the image would conflict with the corresponding flag in the Compose file.
     assert!(["Dockerfile", "etcd.Dockerfile"].iter().all(|name| !read_deploy_file(name).contains("ETCD_")));
     let compose = yaml("compose.yaml");
     let services = compose["services"].as_object().expect("the file has services");
@@ -54,13 +54,13 @@ fn compose_file_forms_one_cluster_of_three() {
     for (name, service) in services {
         let config = load(&words(&service["command"]), &[]);
         assert_eq!(&config.name, name);
-        // Only `auto` has this warning. The peer ports are not published.
+        // Only auto mode warns about peer URLs without client certificates. The peer ports are not published.
         assert!(
             matches!(&config.warnings[..], [only] if only.starts_with("the peer URLs do not require a certificate"))
         );
-        // The health check of the image needs no login, so it also passes with authentication.
+        // The service keeps the image's health check, which needs no login and so also passes with authentication.
         assert!(service["healthcheck"].is_null(), "{service}");
-        // The path is relative to the working directory of the image.
+        // The data directory is relative to the image's working directory.
         assert_eq!(config.data_dir.to_str(), Some(format!("{name}.decklog").as_str()));
         assert!(read_deploy_file("Dockerfile").contains("\nWORKDIR /data\n"));
         let volumes = serde_json::json!([{"type": "volume", "source": name, "target": "/data"}]);
@@ -99,7 +99,7 @@ fn image_from_source_has_the_same_settings() {
 fn systemd_accepts_the_unit() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let path = dir.path().join("decklog.service");
-    // systemd-analyze checks that the program exists.
+    // systemd-analyze checks that the binary exists.
     let binary = decklog_program().to_str().expect("the path is UTF-8");
     let unit = read_deploy_file("decklog.service").replace("/usr/local/bin/decklog", binary);
     fs::write(&path, unit).expect("the file can be written");
@@ -122,7 +122,7 @@ fn unit_variables_start_a_member() {
     };
     assert_eq!(value("ExecStart"), ["/usr/local/bin/decklog"]);
     let unit_variables: Vec<_> = value("Environment").into_iter().map(variable).collect();
-    // The unit must work alone, and with the example in its comment.
+    // The unit must work both by itself and with the example variables in its comment.
     let config = load(&[], &unit_variables);
     let state = format!("/var/lib/{}", value("StateDirectory")[0]);
     assert_eq!(config.data_dir.to_str(), Some(state.as_str()));
@@ -130,7 +130,7 @@ fn unit_variables_start_a_member() {
     let example: Vec<_> = lines.map(|line| variable(&format!("ETCD_{line}"))).collect();
     assert_eq!(example.len(), 8);
     let config = load(&[], &[unit_variables, example].concat());
-    // The example has no certificates, and its comment says so.
+    // The example has no certificates, as the unit's comment points out, so one warning is expected.
     assert_eq!((config.warnings.len(), config.member.initial.len()), (1, 3), "{:?}", config.warnings);
     assert!(
         config.warnings[0].starts_with("the peer URLs do not require a certificate"),

@@ -1,4 +1,5 @@
-//! `decklog open`, and `decklog restore --into` from a snapshot file.
+//! Tests `decklog open`, which serves a temporary copy of a snapshot or backup, and `decklog restore --into` from a
+//! snapshot file.
 
 mod access;
 mod cleanup;
@@ -35,7 +36,7 @@ impl Sandbox {
         Self(tempfile::tempdir().expect("a temporary folder"))
     }
 
-    /// With the snapshot `saved`, in which the key `a` has the value `1`.
+    /// Creates a sandbox with the snapshot file `saved`, in which the key `a` has the value `1`.
     async fn with_snapshot() -> Self {
         let (sandbox, server) = (Self::new(), Server::start(decklog_program(), &[]).await);
         sandbox.ctl(&server.launch.client_url(), "put a 1; snapshot save saved");
@@ -46,7 +47,8 @@ impl Sandbox {
         self.0.path().join(name)
     }
 
-    /// Decklog with these arguments. The word `decklog` among them means the same program.
+    /// Builds a Decklog command from space-separated arguments. The argument `decklog` is replaced with the path of the
+    /// binary under test.
     fn command(&self, words: &str) -> Command {
         let mut command = Command::new(decklog_program());
         let words =
@@ -59,7 +61,7 @@ impl Sandbox {
         succeeds(&mut self.command(words)).stdout_text()
     }
 
-    /// Runs commands of etcdctl, which semicolons separate.
+    /// Runs semicolon-separated `decklog ctl` commands, and returns their combined output.
     fn ctl(&self, endpoint: &str, commands: &str) -> String {
         let run = |words| self.run(&format!("ctl --endpoints={endpoint} --command-timeout=60s {words}"));
         commands.split("; ").map(run).collect()
@@ -98,7 +100,7 @@ fn succeeds(command: &mut Command) -> Output {
     output
 }
 
-/// The command must fail with one line, which has this text.
+/// Checks that the command exits with code 1 and prints one line on stderr, which contains `reason`.
 fn assert_refused(command: &mut Command, reason: &str) {
     let output = output(command);
     let stderr = output.stderr_text();

@@ -1,4 +1,4 @@
-//! Problems of operators: members that wait, lost logs, full disks, and files of other users.
+//! Tests problems that operators encounter: waiting members, a lost WAL, quota alarms, and files owned by other users.
 
 mod access;
 mod alarms;
@@ -18,7 +18,7 @@ async fn put(server: &Server, key: &str) {
     KvClient::new(server.channel.clone()).put(request).await.expect("the key is written");
 }
 
-/// The number of all keys.
+/// Returns the total number of keys.
 async fn count_keys(server: &Server) -> i64 {
     let request = RangeRequest {
         key: "\0".into(),

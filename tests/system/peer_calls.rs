@@ -1,4 +1,4 @@
-//! Changes of members and other calls that are requested on the peer URL.
+//! Tests membership changes and other requests that arrive on the peer URL.
 
 use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
 use decklog::wire::etcdserverpb::{LeaseKeepAliveRequest, LeaseTimeToLiveRequest, Member, MemberListRequest};
@@ -22,7 +22,7 @@ async fn members(server: &Server) -> (u64, Vec<Member>) {
     (list.header.expect("a header").cluster_id, list.members)
 }
 
-/// Calls the peer URL of a lone member.
+/// A client for the peer URL of a single-member cluster.
 struct Caller {
     peer: PeerClient<Channel>,
     cluster: u64,
@@ -60,7 +60,7 @@ fn learner(id: u64, url: &str) -> Member {
     Member { id, peer_ur_ls: vec![url.to_owned()], is_learner: true, ..Member::default() }
 }
 
-/// Prevents this bug: such a change was committed, and no member could start any more.
+/// Regression test: an invalid membership change was committed, after which no member could start.
 #[tokio::test]
 async fn invalid_member_changes_from_peers_are_refused() {
     let server = Server::start(decklog_program(), &[]).await;
@@ -78,7 +78,7 @@ async fn invalid_member_changes_from_peers_are_refused() {
     assert_eq!(members(&server).await, before);
 }
 
-/// A caller without an id may take the steps of `--rejoin`. All other requests are only for members.
+/// A caller without a member ID may make the requests that `--rejoin` needs. All other requests are for members only.
 #[tokio::test]
 async fn callers_that_are_not_members_are_refused() {
     let mut server = Server::start(decklog_program(), &[]).await;

@@ -1,4 +1,4 @@
-//! `--prefix-quota` and `--compact-when-full` on one member. `cluster` and `kubernetes` have further tests.
+//! Tests `--prefix-quota` and `--compact-when-full` on one member. `cluster` and `kubernetes` have further tests.
 
 mod rules;
 
@@ -37,7 +37,7 @@ pub fn txn(success: &[Operation], failure: &[Operation]) -> Operation {
     Operation::RequestTxn(pb::TxnRequest { compare: Vec::new(), success, failure })
 }
 
-/// Returns the text of a refusal for lack of space. Any other error fails the test.
+/// Sends a write. Returns the error message if it is refused for lack of space, and panics on any other error.
 pub async fn write(channel: &Channel, operation: Operation) -> Result<(), String> {
     let mut kv = KvClient::new(channel.clone());
     let result = match operation {
@@ -56,7 +56,7 @@ pub fn full(prefix: &str, quota: &str) -> Result<(), String> {
     Err(format!("decklog: the prefix \"{prefix}\" has reached its quota of {quota}"))
 }
 
-/// All output of a command, with single spaces.
+/// Runs a Decklog command. Returns its stdout and stderr, with whitespace collapsed to single spaces.
 fn run_tool(words: &[&str]) -> String {
     let output =
         CapturedProcess::run(Command::new(decklog_program()).args(words), "", LIMIT).expect("it ends");
@@ -79,7 +79,7 @@ async fn status(server: &Server) -> pb::StatusResponse {
         .into_inner()
 }
 
-/// Runs the writes in order. A refusal must change nothing, and raise no alarm.
+/// Runs the writes in order, and checks each result. A refused write must change nothing, and raise no alarm.
 async fn check_writes(server: &Server, steps: &[(Operation, Result<(), String>)]) {
     for (step, (operation, expected)) in steps.iter().enumerate() {
         let before = status(server).await.header.map(|header| header.revision);
@@ -98,7 +98,7 @@ async fn a_full_prefix_refuses_only_new_keys_and_large_growth() {
     let refused = || full("/secret/", "10 KiB");
     let steps = [
         (put("/secret/a", 5000), Ok(())),
-        // Each pair takes 20 bytes more than its value.
+        // Each key-value pair here counts as 20 bytes more than its value.
         (put("/secret/b", 5201), refused()),
         (put("/secret/b", 5200), Ok(())),
         (put("/secret/c", 0), refused()),
@@ -133,7 +133,7 @@ async fn a_transaction_counts_with_its_larger_branch() {
         (txn(&three, &[]), refused()),
         (txn(&[put("b/1", 1)], &three), refused()),
         (txn(&[key("1"), txn(&[], &three[1..])], &[]), refused()),
-        // The transaction creates the child, too.
+        // No branch writes more than two keys, so this transaction fits. It also creates the child prefix `a/`.
         (txn(&[key("1"), txn(&[key("2")], &[key("2")])], &three[1..]), Ok(())),
         (txn(&[delete("a/1"), key("3")], &[]), refused()),
         (txn(&[put("a/1", 100_000), put("b/1", 1)], &[]), Ok(())),
@@ -179,7 +179,7 @@ async fn explicit_rules_override_the_wildcard_and_nested_rules_all_apply() {
 async fn quotas_apply_to_locks_json_and_v2_but_not_to_leases() {
     let server = Server::start(decklog_program(), &["--prefix-quota=*/=1key", "--enable-v2"]).await;
     let port = server.launch.client_port;
-    // In Base64, `YQ==` is `a`, and `YS8x` is `a/1`.
+    // In base64, `YQ==` is `a`, and `YS8x` is `a/1`.
     for (path, body, status, text) in [
         ("lease/grant", r#"{"ID": 1, "TTL": 600}"#, 200, "600"),
         ("lock/lock", r#"{"name": "YQ==", "lease": 1}"#, 200, "YS8x"),

@@ -1,6 +1,6 @@
-//! `decklog gateway` and `decklog grpc-proxy`. The large suites also run through them: see `compat/proxied.rs`,
-//! `cluster/proxied.rs`, `cluster/users/callers.rs`, `kubernetes.rs` and `tests/clients/patroni.sh`. Partitions are in
-//! `cluster/proxied/failover.rs`.
+//! Tests `decklog gateway` and `decklog grpc-proxy`. The large suites also run through these proxies: see
+//! `compat/proxied.rs`, `cluster/proxied.rs`, `cluster/users/callers.rs`, `kubernetes.rs` and
+//! `tests/clients/patroni.sh`. Network partitions are tested in `cluster/proxied/failover.rs`.
 
 mod access;
 mod calls;
@@ -23,7 +23,7 @@ use crate::support::proxy::Proxy;
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::LIMIT;
 
-/// A member, and a gRPC proxy in front of it.
+/// Starts a member, and a gRPC proxy with `flags` in front of it.
 async fn proxied(flags: &[&str]) -> (Server, Proxy) {
     let server = Server::start(decklog_program(), &["--bcrypt-cost=4"]).await;
     let proxy = Proxy::grpc(&[server.launch.client_url()], flags).await;
@@ -48,7 +48,7 @@ async fn put(
     Ok(response.into_inner().header.expect("a header"))
 }
 
-/// The pairs of a serializable read, as `key=value`. etcd's proxy answers such reads from its cache.
+/// Performs a serializable read, and returns the pairs as `key=value`. etcd's proxy serves such reads from its cache.
 async fn read(
     channel: &Channel,
     token: &str,
@@ -70,7 +70,7 @@ fn create(key: &'static str) -> RequestUnion {
     RequestUnion::CreateRequest(pb::WatchCreateRequest { key: key.into(), ..Default::default() })
 }
 
-/// A stream that sends these requests, and stays open.
+/// Opens a watch stream that sends `requests` and then stays open.
 async fn watch(channel: &Channel, token: &str, requests: Vec<RequestUnion>) -> Streaming<pb::WatchResponse> {
     let requests = requests.into_iter().map(|request| pb::WatchRequest { request_union: Some(request) });
     let requests = with_token(tokio_stream::iter(requests).chain(tokio_stream::pending()), token);

@@ -1,4 +1,5 @@
-//! A member that is alone and quiet applies entries on its consensus thread.
+//! Tests direct apply: a lightly loaded single member applies entries on its consensus thread, without waking the apply
+//! thread.
 
 use std::fs;
 
@@ -15,7 +16,8 @@ use crate::support::until::until;
 
 const WRITES: u64 = 200;
 const PUTS_PER_WRITE: u64 = 50;
-/// Each key is written twice, so that it has a history. One turn prunes at most 1536 such keys.
+/// Each key is written twice, so that it has history to compact. One apply batch prunes at most 1536 such keys from the
+/// index.
 const MIN_PRUNING_BATCHES: u64 = WRITES * PUTS_PER_WRITE / 2 / 1536;
 
 fn apply_wake_ups(server: &Server) -> u64 {
@@ -48,7 +50,8 @@ async fn apply_sleeps_until_a_compaction_needs_it() {
         .await;
 }
 
-/// The first role raises the format of the data directory, and that fails without the file that names the format.
+/// Adding the first role raises the data directory's format version. That step fails if `decklog.json`, which records
+/// the format, is missing.
 #[tokio::test]
 async fn an_error_in_direct_apply_stops_the_member() {
     let server = Server::start(decklog_program(), &[]).await;
@@ -74,7 +77,7 @@ async fn an_error_in_direct_apply_stops_the_member() {
     let cause = log.lines().last().unwrap_or_default();
     assert!(cause.contains("decklog.json") && cause.contains("No such file"), "{log}");
 
-    // The entry was committed before the turn, so the next start applies it.
+    // The entry was committed before applying it failed, so the restarted member applies it.
     fs::rename(&aside, &identity).expect("the file exists");
     let server = Server::launch(launch).await;
     let range = RangeRequest { key: "key".into(), ..RangeRequest::default() };
@@ -85,7 +88,7 @@ async fn an_error_in_direct_apply_stops_the_member() {
     assert_eq!(roles.expect("they are read").into_inner().roles, ["role"]);
 }
 
-/// At this level, other threads log the end of their connections while the process ends.
+/// At the debug level, other threads log that their connections close while the process exits.
 #[tokio::test]
 async fn the_cause_of_an_exit_is_the_last_log_line() {
     for state in ["new", "new", "auto"] {

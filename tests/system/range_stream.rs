@@ -1,4 +1,5 @@
-//! RangeStream compared with Range: the joined messages of a stream equal Range's answer. etcd 3.5 lacks this call.
+//! Compares RangeStream with Range: the merged messages of a stream must equal the Range response. etcd 3.5 lacks
+//! RangeStream.
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
@@ -14,13 +15,13 @@ use crate::support::server::{Server, decklog_program};
 const KEYS: u32 = 3000;
 const REQUESTS: u32 = 300;
 const FIRST_CHUNK: usize = 10;
-/// The default of etcd.
+/// etcd's default for `--max-request-bytes`.
 const MAX_REQUEST_BYTES: usize = 1536 << 10;
 const LARGE_BYTES: usize = 1 << 20;
 const TARGETS: [SortTarget; 4] =
     [SortTarget::Version, SortTarget::Create, SortTarget::Mod, SortTarget::Value];
 
-/// Joins the messages of a stream. Also returns the number of pairs in each.
+/// Calls RangeStream, and merges its messages into one response. Also returns the number of pairs in each message.
 async fn range_by_stream(
     kv: &mut KvClient<Channel>,
     request: &pb::RangeRequest,
@@ -52,7 +53,7 @@ fn random_request(random: &mut SmallRng, revision: i64) -> pb::RangeRequest {
         random.random_range(0..end)
     };
     let (from, to) = (number(random), number(random));
-    // Without an order, any target is valid, and Range sorts by it.
+    // With sort order `None`, any sort target is valid, and Range sorts by that target.
     let (sort_order, sort_target) = match random.random_range(0..3) {
         0 => (SortOrder::Ascend, SortTarget::Key),
         1 => (SortOrder::None, SortTarget::Key),

@@ -1,11 +1,12 @@
-//! The data and flags of released versions still work. `released/` has a folder for each, named after its commit:
+//! Tests that the data and flags of released versions still work. `released/` has a directory for each release, named
+//! after its commit:
 //!
 //! - `one-killed`, `one-stopped`, `three-stopped`: data directories that the release wrote
-//! - `moved-stopped`: three members that were taken over from etcd, if the release could do that
+//! - `moved-stopped`: three members that were migrated from etcd, if the release could do that
 //! - `partial-killed`: a member with 8,000 keys, of which 80 were deleted before a partial compaction (`6f03ccc` only)
-//! - `one.json`: the revision and the pairs of the single member
-//! - `snapshot.db`: the same data as a snapshot, if the release could save one
-//! - `backup`: the same data as a backup whose key is 32 zero bytes, if the release could write one
+//! - `one.json`: the revision and the key-value pairs of the single member
+//! - `snapshot.db`: the single member's data as a snapshot, if the release could save one
+//! - `backup`: the single member's data as a backup whose key is 32 zero bytes, if the release could write one
 //! - `flags.txt`: each flag with its default
 
 use std::fs;
@@ -31,9 +32,9 @@ struct Release {
     commit: &'static str,
     /// HashKV of the single member.
     single_member_hash: u32,
-    /// The directories of three members, each with its HashKV.
+    /// The archive names of three-member clusters, each with its HashKV.
     clusters: &'static [(&'static str, u32)],
-    /// The single member has the users `root` and `reader`, and there is a snapshot.
+    /// Whether the single member has the users `root` and `reader`, and the release's data includes a snapshot.
     has_users: bool,
     has_backup: bool,
 }
@@ -97,7 +98,7 @@ const RELEASES: [Release; 8] = [
     },
 ];
 
-/// The three members, with the peer ports that their data has.
+/// The names of the three members, and the peer ports stored in their data directories.
 const MEMBERS: [(&str, u16); 3] = [("a", 23_961), ("b", 23_971), ("c", 23_981)];
 
 impl Release {
@@ -115,7 +116,8 @@ impl Release {
         output(Command::new("xz").arg("-dc").arg(self.file(&format!("{name}.xz"))))
     }
 
-    /// Returns how far the revision of the server is above that of the release.
+    /// Checks the server's key-value pairs against `one.json`. Returns how far the server's revision is above the
+    /// recorded one.
     async fn check_pairs(&self, server: &Server) -> i64 {
         let mut kv = KvClient::new(server.channel.clone());
         let all = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..RangeRequest::default() };
@@ -165,7 +167,7 @@ async fn as_user<T>(server: &Server, (name, password): (&str, &str), message: T)
     request
 }
 
-/// Checks the rights of the reader, and turns authentication off.
+/// Checks the permissions of the user `reader`, and then disables authentication.
 async fn check_users(server: &Server) {
     let (mut kv, reader) = (KvClient::new(server.channel.clone()), ("reader", "sesame"));
     let get = RangeRequest { key: "/registry/pods/p3".into(), ..RangeRequest::default() };
@@ -208,7 +210,8 @@ async fn a_store_with_a_partial_compaction_opens() {
     release.unpack("partial-killed", &launch.data_dir());
     let mut server = Server::launch(launch).await;
     check(&server).await;
-    // The sweep at startup removes the tombstones. Any put that it missed would return after a restart.
+    // The full compaction (sweep) at startup removes the tombstones. Any deleted key whose put it missed would reappear
+    // after a restart.
     assert!(server.wait_for_log(r#""partial":false"#).await);
     check(&Server::launch(server.stop().await).await).await;
 }
@@ -285,7 +288,7 @@ async fn flags_are_accepted_with_their_defaults() {
             flags.lines().filter_map(|line| line.split_once(' ')).filter(|(_, value)| !value.is_empty());
         launch.more_flags = flags.map(|(flag, value)| format!("{flag}={value}")).collect();
         assert!(launch.more_flags.len() > 20, "{:?}", launch.more_flags);
-        // The ports and the folder of the test override the defaults.
+        // The test's ports and data directory override the defaults.
         launch.more_flags.extend(test_flags);
         let server = Server::launch(launch).await;
         KvClient::new(server.channel.clone()).put(put()).await.expect("written");

@@ -1,4 +1,4 @@
-//! The answers to single requests, compared with those of etcd.
+//! Compares Decklog's responses to individual requests with those of etcd.
 
 mod hashes;
 
@@ -15,7 +15,7 @@ use tonic::{Response, Status};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
 
-/// The members of a new cluster, not yet started.
+/// Returns the launch settings for the members of a new cluster, without starting them.
 fn new_cluster(binary: &Path, count: usize, flags: &[&str]) -> Vec<Launch> {
     let mut launches: Vec<_> = (0..count).map(|_| Launch::new(binary, flags)).collect();
     let urls = launches.iter().enumerate();
@@ -37,7 +37,7 @@ async fn start_all(launches: Vec<Launch>) -> Vec<Server> {
     servers
 }
 
-/// The answer or error as text. `remove_header` clears the header, which differs between servers.
+/// Formats a response or error as text. `remove_header` clears the header, which differs between servers.
 fn response_text<T: std::fmt::Debug>(
     response: Result<Response<T>, Status>,
     remove_header: impl FnOnce(&mut T),
@@ -52,7 +52,7 @@ fn response_text<T: std::fmt::Debug>(
     }
 }
 
-/// A negative quota means no limit. Status and the metric return it as configured.
+/// A negative quota means no limit. The `Status` RPC and the quota metric report the value as configured.
 #[tokio::test]
 async fn disabled_quota_is_reported_as_minus_one() {
     let server = Server::start(decklog_program(), &["--quota-backend-bytes=-1"]).await;
@@ -87,7 +87,8 @@ async fn client_urls_keep_their_order() {
     }
 }
 
-/// Calls the auth service of a new server. Left out are calls that create or require a user or a role.
+/// Calls the auth service of a new server, which has no users or roles, and returns each response as text. No call
+/// creates a user or role.
 async fn auth_responses_without_users(server: &Server) -> Vec<String> {
     let mut auth = AuthClient::new(server.channel.clone());
     let (user, role, password) = ("u".to_owned(), "r".to_owned(), "p".to_owned());
@@ -131,7 +132,8 @@ async fn auth_errors_without_users_match_etcd() {
     }
 }
 
-/// The answers to calls that wait until their timeout, because the other of two members has ended.
+/// Starts two members and kills one. Returns the survivor's responses to calls that time out because there is no
+/// leader.
 async fn responses_without_leader(binary: &Path) -> Vec<String> {
     let mut servers = start_all(new_cluster(binary, 2, &[])).await;
     let server = servers.remove(0);

@@ -1,4 +1,5 @@
-//! Checks `.config/nextest.toml`. A test that is renamed must not silently leave its class.
+//! Checks that each pattern in `.config/nextest.toml` matches a test, so that a renamed test does not silently lose its
+//! scheduling class.
 
 use std::process::Command;
 

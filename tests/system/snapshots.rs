@@ -1,4 +1,4 @@
-//! Snapshots that move between etcd and Decklog. Each restores those of the other, and then serves the same data.
+//! Tests that etcd and Decklog can restore each other's snapshots, and then serve the same data.
 
 mod etcdutl;
 mod hosts;
@@ -87,21 +87,22 @@ async fn read_state(server: &Server) -> (State, Vec<EncodedKeyValue>) {
 
 fn run(binary: &Path, args: &[&str]) -> String {
     let mut command = Command::new(binary);
-    // Without authentication, the user is ignored.
+    // The user is ignored on servers that have authentication disabled.
     let output = CapturedProcess::run(command.env("ETCDCTL_USER", "root:secret").args(args), "", LIMIT);
     let output = output.expect("the program ends");
     assert_eq!(output.code, Some(0), "{} {args:?}: {output:?}", binary.display());
     output.stdout_text()
 }
 
-/// The server and the tools of etcd or Decklog.
+/// The server binary and snapshot tools of either etcd or Decklog.
 struct Binaries<'a> {
     server: &'a Path,
     save_tool: &'a Path,
     restore_tool: &'a Path,
 }
 
-/// Saves a snapshot with the programs of one side, and restores and starts it with those of the other.
+/// Saves a snapshot of `server` with the tools in `from`. Then restores it, and starts a server on it, with the
+/// binaries in `to`.
 async fn save_and_restore(server: &Server, from: &Binaries<'_>, to: &Binaries<'_>) -> Server {
     let launch = Launch::new(to.server, &[]);
     let file = launch.folder.path().join("saved");
@@ -163,7 +164,8 @@ async fn snapshots_are_restored_in_both_directions() {
     check_restore(&Binaries { save_tool: &etcdctl, ..decklog }, &decklog).await;
 }
 
-/// The key tree has 124 leaves, one more than a branch can hold. At a change below a branch with one child, bbolt panics.
+/// The snapshot's key tree has 124 leaves, one more than a branch page can hold. That must not produce a branch with a
+/// single child, because bbolt panics on a change below such a branch.
 #[tokio::test]
 async fn restored_etcd_compacts_trees_of_any_size() {
     let test = "restored_etcd_compacts_trees_of_any_size";
@@ -191,7 +193,8 @@ async fn restored_etcd_compacts_trees_of_any_size() {
     assert_eq!(read_state(&restarted).await.0.pairs, 123);
 }
 
-/// The newest revision may be in no pair. The restored server must not use it again.
+/// After a deletion and a compaction, no key-value pair may carry the newest revision. The restored server must not
+/// reuse that revision.
 #[tokio::test]
 async fn snapshot_without_pairs_keeps_its_revision() {
     let test = "snapshot_without_pairs_keeps_its_revision";
@@ -312,7 +315,7 @@ async fn invalid_snapshots_are_refused_with_the_reason() {
     );
     let (code, text) = refused(&["save", &copy, "--endpoints", "127.0.0.1:1"]);
     assert!(code == 1 && text.contains("cannot be reached"), "{text}");
-    // The failures left the directory free. The higher revision is newer than all that clients have seen.
+    // The failed restores left the data directory usable. The bumped revision is newer than any that clients have seen.
     run(
         decklog_program(),
         &["snapshot", "restore", &file, "--data-dir", &data, "--bump-revision", "1000", "--mark-compacted"],

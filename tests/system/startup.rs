@@ -1,4 +1,4 @@
-//! Start and stop: refused flags, configuration files, the data directory, ids, logs, signals.
+//! Tests startup and shutdown: invalid flags, configuration files, the data directory, IDs, log output and signals.
 
 mod backup_path;
 mod data_dir;
@@ -22,14 +22,14 @@ use crate::support::captured::{CapturedProcess, Output};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Runs a program to its end in `folder`, with additional environment variables.
+/// Runs `binary` to completion in `dir`, with additional environment variables.
 fn run_in(dir: &Path, binary: &Path, args: &[&str], variables: &[(&str, &str)]) -> Output {
     let mut command = Command::new(binary);
     command.args(args).current_dir(dir).envs(variables.iter().copied());
     CapturedProcess::run(&mut command, "", LIMIT).unwrap_or_else(|fault| panic!("{args:?}: {fault}"))
 }
 
-/// The sorted names in a folder.
+/// Returns the sorted names of a directory's entries.
 fn list_names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).expect("the folder exists");
     let mut names: Vec<String> = entries
@@ -39,7 +39,7 @@ fn list_names(dir: &Path) -> Vec<String> {
     names
 }
 
-/// The output on stderr without the log line that precedes the opening of the data directory.
+/// Returns stderr without the initial "starting Decklog" log line.
 fn after_start_line(output: &Output) -> String {
     let stderr = output.stderr_text();
     match stderr.split_once('\n') {

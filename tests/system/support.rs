@@ -1,4 +1,4 @@
-//! Shared by the tests of real processes: starting servers and programs, ports, requests.
+//! Helpers for the system tests: starting servers and tools, allocating ports, injecting faults and sending requests.
 
 pub mod bad_disk;
 pub mod binaries;

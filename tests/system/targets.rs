@@ -1,4 +1,4 @@
-//! A command acts only on the server and the keys that its user has named.
+//! Tests that a command acts only on the server and the keys that the user has specified.
 
 use std::process::Command;
 
@@ -9,8 +9,8 @@ use crate::support::until::LIMIT;
 const KUBE: &str = "bench kube --nodes=3 --objects=20 --warm-up=0 --seconds=1";
 const PUTS: &str = "etcd_mvcc_put_total";
 
-/// Runs the program in the server's folder, with `ETCDCTL_ENDPOINTS` naming the server. Variables may precede the words,
-/// as in a shell. Checks the exit code and a part of the output, and returns the standard output.
+/// Runs Decklog in the server's working directory, with `ETCDCTL_ENDPOINTS` set to the server. As in a shell, `words`
+/// may start with `ETCDCTL_` variables. Checks the exit code and that the output contains `part`, and returns stdout.
 pub fn expect(server: &Server, words: &str, code: i32, part: &str) -> String {
     let (variables, args): (Vec<_>, Vec<_>) = words.split(' ').partition(|word| word.starts_with("ETCDCTL_"));
     let mut command = Command::new(decklog_program());
@@ -67,7 +67,7 @@ async fn the_kubernetes_load_spares_foreign_keys() {
     assert_eq!(server.metric(PUTS), 4.0);
     expect(&server, KUBE, 0, &format!("the target is {}", server.launch.client_url()));
     expect(&server, KUBE, 0, "steady");
-    // These are between the keys of those runs, or replace one.
+    // Each of these foreign keys sorts between the benchmark's keys, or overwrites one.
     for key in [
         "/registry/pods/namespace-01/web",
         "/registry/pods/namespace-01/pod-00000001-web",

@@ -1,4 +1,4 @@
-//! TLS: the clients that each listener accepts, and the log lines about the others.
+//! Tests TLS: which clients each listener accepts, and what is logged about rejected ones.
 
 mod auto;
 mod common_usage;
@@ -20,7 +20,7 @@ use crate::support::certificates::{Authority, CertificateOptions};
 use crate::support::ports::free_port;
 use crate::support::server::Launch;
 
-/// A CA that has signed the certificates `server` and `client`.
+/// Creates a CA in a temporary directory, and signs the certificates `server` and `client` with it.
 pub fn authority() -> (TempDir, Authority) {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let authority = Authority::new(&dir.path().join("pki"));
@@ -49,10 +49,10 @@ pub async fn get(url: &str, tls: &TlsArguments) -> Result<String, String> {
     Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
-/// Sends these bytes. Returns the first bytes of the answer.
+/// Sends `bytes` to `url`, and returns the first 12 bytes of the response.
 ///
 /// # Errors
-/// See `get`.
+/// When the connection or the handshake fails.
 pub async fn exchange(
     url: &str,
     tls: &TlsArguments,
@@ -70,7 +70,8 @@ pub async fn exchange(
     response.await.map_err(|error| error.to_string())
 }
 
-/// A server with TLS at the returned URL. Its usual URL accepts plain text, so that a test can wait until it serves.
+/// Prepares a server with TLS at the returned URL. Its default client URL still accepts plain text, so that a test can
+/// wait until it serves.
 pub fn with_tls(binary: &Path, authority: &Authority, flags: &[&str]) -> (Launch, String) {
     let mut launch = Launch::new(binary, &[]);
     let url = format!("https://127.0.0.1:{}", free_port());

@@ -1,4 +1,4 @@
-//! Distributed tracing, with a receiver of OTLP that the test runs.
+//! Tests distributed tracing against an OTLP receiver that runs inside the test.
 
 use std::sync::Arc;
 
@@ -72,7 +72,8 @@ fn text(attributes: &[KeyValue], name: &str) -> Option<String> {
     }
 }
 
-/// Both programs send a batch every 5 s, unless this variable says otherwise.
+/// Starts a server that sends traces to `port`. `OTEL_BSP_SCHEDULE_DELAY` shortens the batch interval, which defaults
+/// to 5 s in both etcd and Decklog.
 async fn start(binary: &std::path::Path, port: u16, (prefix, rate): (&str, u32)) -> Server {
     let mut launch = Launch::new(binary, &[&format!("--{prefix}enable-distributed-tracing")]);
     let settings =
@@ -82,7 +83,8 @@ async fn start(binary: &std::path::Path, port: u16, (prefix, rate): (&str, u32))
     Server::launch(launch).await
 }
 
-/// Writes a key. Each byte of the trace's id and of the parent's id is `id`.
+/// Writes a key. `parent` sets the trace context: a byte that fills the trace ID and the parent span ID, and the trace
+/// flags.
 async fn put(server: &Server, parent: Option<(u8, &str)>) {
     let mut request =
         Request::new(PutRequest { key: "key".into(), value: "secret".into(), ..Default::default() });
@@ -116,7 +118,8 @@ async fn calls_are_sampled_as_in_etcd() {
             parents.sort_unstable();
             assert_eq!(parents, [vec![vec![]; roots], vec![vec![2; 8]]].concat(), "{}", binary.display());
             assert!(spans.iter().all(|span| span.kind() == SpanKind::Server));
-            // Older versions of etcd follow older conventions.
+            // Older etcd versions use older OpenTelemetry attribute names, such as `rpc.system`, so their spans are not
+            // checked.
             if binary == decklog_program() || text(&spans[0].attributes, "rpc.system").is_none() {
                 let names = ["rpc.system.name", "rpc.method", "rpc.response.status_code"];
                 let found = names.map(|name| text(&spans[0].attributes, name).unwrap_or_default());

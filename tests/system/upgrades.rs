@@ -1,4 +1,5 @@
-//! Upgrades running clusters of each release. `released` opens the data that the releases have left.
+//! Tests upgrading a running cluster from each release. The `released` module tests opening the data that each release
+//! wrote.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -77,7 +78,8 @@ impl Members {
         self.servers.iter().map(|server| server.launch.log()).collect::<Vec<_>>().join("\n")
     }
 
-    /// The check is a linearizable read, so all members have then applied all writes.
+    /// Waits until all members pass `endpoint health`. That check is a linearizable read, so all members have then
+    /// applied all writes.
     async fn wait_until_healthy(&self) {
         let is_healthy = || (self.try_ctl(&self.urls, "endpoint health").code == Some(0)).then_some(());
         assert!(wait_for_sync(is_healthy).await.is_some(), "the members are not healthy:\n{}", self.logs());
@@ -132,7 +134,7 @@ async fn upgrade_from(commit: &str) {
     }
 }
 
-/// No put may fail while one member after the other is replaced.
+/// Upgrades the members one at a time, and checks that no put fails meanwhile.
 async fn rolling_upgrade(mut members: Members) {
     let mut puts = 0;
     let mut put_some = |members: &Members| {
@@ -156,7 +158,8 @@ async fn rolling_upgrade(mut members: Members) {
     members.common_hash().await;
 }
 
-/// The cluster has `auto`, a stored size, and holes in its block files. It is killed, and returns with two new members.
+/// Upgrades a cluster that uses auto mode, and has a stored desired size and holes in its block files. All members are
+/// killed, and two of them restart with the new binary.
 async fn upgrade_of_aged_cluster(mut members: Members, old: &Path) {
     members.expect_success("resize", run(old, &format!("resize 3 --endpoints {}", members.urls.join(","))));
     for value_bytes in [5000, 300, 9000] {
@@ -177,7 +180,7 @@ fn upgraded(launch: Launch) -> Launch {
     Launch { program: decklog_program().to_owned(), ..launch }
 }
 
-/// Each space ends an argument, so a trailing one adds an empty argument.
+/// Runs `binary` with `words` split at every space, so a trailing space adds an empty argument.
 fn run(binary: &Path, words: &str) -> Output {
     let output = CapturedProcess::run(Command::new(binary).args(words.split(' ')), "", LIMIT * 3);
     output.unwrap_or_else(|error| panic!("{words}: {error}"))

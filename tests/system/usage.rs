@@ -1,4 +1,5 @@
-//! Space and load by prefix: the API, `decklog du`, `decklog top`, metrics, and warnings about the quota.
+//! Tests the reports of space and load by prefix: the API, `decklog du`, `decklog top`, metrics, and warnings about the
+//! quota.
 
 use std::process::Command;
 
@@ -36,12 +37,13 @@ async fn space(server: &Server, prefix: &'static str, limit: i64) -> SpaceRespon
     UsageClient::new(server.channel.clone()).space(request).await.expect("a report").into_inner()
 }
 
-/// Prefix, keys, and whole kB of live pairs and of history.
+/// Returns the prefix, the number of keys, and the live and history sizes in whole kB.
 fn summary(share: &Share) -> (&[u8], i64, i64, i64) {
     (&share.prefix, share.keys, share.live_bytes / 1000, share.history_bytes / 1000)
 }
 
-/// Whether a tool succeeds, and its output with single spaces.
+/// Runs a Decklog tool against the server. Returns whether it succeeded, and its output lines with whitespace
+/// collapsed.
 fn run_tool(server: &Server, words: &[&str]) -> (bool, Vec<String>) {
     let mut command = Command::new(decklog_program());
     let output =
@@ -53,7 +55,7 @@ fn run_tool(server: &Server, words: &[&str]) -> (bool, Vec<String>) {
     )
 }
 
-/// Two pods, five versions of a lease, and a deleted event.
+/// Writes two pods, five versions of a lease object, a deleted event and two other keys. Returns the last revision.
 async fn fill(server: &Server) -> i64 {
     for (key, bytes) in [("pods/a/1", 20_000), ("pods/b/1", 10_000), ("events/1", 4000), ("single", 1000)] {
         put(server, format!("/registry/{key}"), bytes).await.expect("written");

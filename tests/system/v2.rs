@@ -1,4 +1,4 @@
-//! The v2 API and its etcdctl, compared with those of etcd 3.5.
+//! Compares Decklog's v2 API and v2 etcdctl with those of etcd 3.5.
 
 mod access;
 mod commands;
@@ -19,7 +19,8 @@ async fn start() -> Server {
     Server::start(decklog_program(), &["--enable-v2"]).await
 }
 
-/// Sends `METHOD PATH [FORM]`. Each of `headers` ends with a line break.
+/// Sends the request `line`, which has the form `METHOD PATH [FORM]`. Each header in `headers` must end with a line
+/// break.
 fn send(port: u16, line: &str, headers: &str) -> TcpStream {
     let mut words = line.split(' ');
     let [method, path, form] = [(); 3].map(|()| words.next().unwrap_or_default());
@@ -41,7 +42,7 @@ fn body(response: &HttpResponse) -> Value {
     serde_json::from_str(&response.body).unwrap_or_else(|_| json!(response.body))
 }
 
-/// Reads an open answer through the first `text`.
+/// Reads a streaming response up to and including the first occurrence of `text`.
 fn read_through(stream: &mut TcpStream, text: &str) -> String {
     let mut bytes = Vec::new();
     while !bytes.ends_with(text.as_bytes()) {
@@ -52,7 +53,7 @@ fn read_through(stream: &mut TcpStream, text: &str) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Writes a key until the index is 20, so that both servers continue with the same numbers.
+/// Writes a key until the index reaches 20, so that etcd and Decklog continue with the same indexes.
 fn align(port: u16) {
     while body(&call(port, "PUT /keys/_align value=1"))["node"]["modifiedIndex"].as_u64().expect("an index")
         < 20

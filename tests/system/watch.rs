@@ -1,4 +1,5 @@
-//! Watches whose client sends no further requests, watchers that share a replay, and progress notifications.
+//! Tests watches whose client sends no further requests, watchers that share a replay of past events, and progress
+//! notifications.
 
 use std::time::Instant;
 
@@ -12,7 +13,7 @@ use crate::support::until::until;
 
 const OPEN_STREAMS: &str = "etcd_debugging_mvcc_watch_stream_total";
 
-/// Prevents this bug: the watch ended with the client's side of the stream.
+/// Regression test: the watch was cancelled when the client closed its side of the stream.
 #[tokio::test]
 async fn watch_continues_after_the_last_request() {
     let server = Server::start(decklog_program(), &[]).await;
@@ -34,7 +35,7 @@ async fn watch_continues_after_the_last_request() {
     until("the stream ends with its client", async || server.metric(OPEN_STREAMS) == 0.0).await;
 }
 
-/// Equal watchers share the encoded events of a replay. Those that differ in one option must not.
+/// Watchers with identical options share the encoded events of a replay. Watchers that differ in any option must not.
 #[tokio::test]
 async fn watchers_that_replay_together_get_their_own_events() {
     const PUTS: i64 = 300;
@@ -80,7 +81,7 @@ async fn watchers_that_replay_together_get_their_own_events() {
     }
 }
 
-/// The interval is exact. A check once a second would delay the notifications.
+/// Notifications must follow the configured interval exactly. A timer that is checked once a second would delay them.
 #[tokio::test]
 async fn progress_arrives_at_the_configured_interval() {
     const NOTIFICATIONS: u32 = 20;

@@ -22,7 +22,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
     (
         "src",
         &["print!", "println!", "eprint!", "eprintln!"],
-        // They panic when the output is closed or full. Random tests print their seeds.
+        // These macros panic when the output is closed or full. Randomized tests may use them to print their seeds.
         &["src/tests/"],
     ),
     (
@@ -70,7 +70,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "src/net/tls/self_signed.rs",
         ],
     ),
-    // Some of these also compile for macOS, where they do something else.
+    // Linux-specific paths and calls. Some of the calls also compile for macOS, where they behave differently.
     (
         "src",
         &[
@@ -85,7 +85,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "fdatasync(",
             "setpriority_process",
         ],
-        // The load tool reads other processes, and leaves out the figures that it cannot read.
+        // The load tool reads other processes' statistics, and omits the figures that it cannot read.
         &[
             "src/base/system.rs",
             "src/base/system/",
@@ -93,7 +93,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "src/storage/store/tests/compaction.rs",
         ],
     ),
-    // A stream of the watch hub without an account escapes the memory limit.
+    // A watch stream opened without a memory account would bypass the memory limit.
     ("src/api", &["hub.open()"], &[]),
     // The texts of etcd's errors come from one table.
     ("src", &["\"etcdserver:"], &["src/client_error.rs"]),
@@ -189,14 +189,14 @@ fn documented_log_lines_exist_in_sources() {
     for quote in quoted {
         let words: Vec<&str> = quote.split(' ').collect();
         let parts = words.split(|word| *word == "...").map(|part| part.join(" "));
-        // The cause after a colon comes from another place in the sources.
+        // The cause after a colon comes from a separate string in the sources.
         let parts = parts.flat_map(|part| part.split(": ").map(str::to_owned).collect::<Vec<_>>());
         wrong.extend(parts.filter(|part| !sources.contains(part)));
     }
     assert!(wrong.is_empty(), "the manual quotes lines that are not in the sources: {wrong:#?}");
 }
 
-/// Shorter deadlines would fail on a busy machine.
+/// Tests must wait at least 30 s before they time out, because shorter deadlines would fail on a busy machine.
 #[test]
 fn test_deadlines_are_long_enough() {
     const MIN_SECONDS: u64 = 30;
@@ -246,7 +246,7 @@ fn known_bug_patches_apply() {
     assert!(applied.status.success(), "a patch does not apply: {}", String::from_utf8_lossy(&applied.stderr));
 }
 
-/// Without the baseline of x86-64, the gate would skip the guard.
+/// Without an instruction count baseline for x86-64, the gate would skip `benches/guard`.
 #[test]
 fn committed_baselines_are_complete() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/guard");
@@ -264,7 +264,8 @@ fn committed_baselines_are_complete() {
     }
 }
 
-/// `cargo test` must also pass without git, and in an unpacked archive of the sources.
+/// Returns a git command, or reports the test as skipped. `cargo test` must also pass without git, and in an unpacked
+/// source archive.
 fn git_or_skip(test: &str) -> Option<Command> {
     if Command::new("git").arg("rev-parse").output().is_ok_and(|output| output.status.success()) {
         return Some(Command::new("git"));
@@ -274,7 +275,7 @@ fn git_or_skip(test: &str) -> Option<Command> {
     None
 }
 
-/// The cells of the first column, in the table where it has this title.
+/// Returns the first column's cells of the Markdown table whose first column is headed `title`.
 fn first_column<'a>(document: &'a str, title: &str) -> impl Iterator<Item = &'a str> {
     let head = format!("| {title} |");
     let lines = document.lines().skip_while(move |line| !line.starts_with(&head)).skip(2);

@@ -1,4 +1,4 @@
-//! The manual and its pages are short enough to be read, an index lists every page, and all links lead somewhere.
+//! Checks the manual: it and its pages stay within their word limits, an index lists every page, and no link is broken.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,10 +14,11 @@ const MAX_WORDS_OF_PAGE: usize = 2_000;
 const MAX_WORDS_FOR_USERS: usize = 44_000;
 const GENERATED: [&str; 3] = ["docs/commands.md", "docs/flags.md", "docs/metrics.md"];
 
-/// Pages that have moved, and only say where to.
+/// Pages that have moved, and only link to their new location.
 const REDIRECTS: [&str; 2] = ["docs/operations.md", "docs/overload.md"];
 
-/// What released programs, units, charts and alert rules tell their users to read. Those texts cannot change any more.
+/// The pages that released binaries, systemd units, charts and alert rules refer users to. Released texts cannot
+/// change, so these paths must remain.
 const REFERENCED_BY_RELEASES: &[&str] = &[
     "backup.md",
     "cluster.md#compare-the-data",

@@ -1,15 +1,15 @@
-//! A layer of `src` uses only the layers below it, and its modules do not use each other in a cycle.
+//! Checks that each layer of `src` uses only the layers below it, and that its modules have no dependency cycle.
 
 use std::collections::BTreeSet;
 
 use super::{leading_word, rust_files};
 
-/// From the top to the bottom.
+/// The layers of `src`, from top to bottom.
 const LAYERS: &str = "tools embed server api cluster telemetry client_error pipeline backup state storage net config wire base";
 /// The layers that are groups of separate modules. Each other layer is one module, whose files may use each other.
 const GROUPS: [&str; 6] = ["tools", "api", "cluster", "telemetry", "pipeline", "state"];
 
-/// A layer, and a name in it.
+/// A layer, and the name of a module or item in that layer.
 type Module = (String, String);
 
 /// Pairs of a module and one that it uses. Test files may use any module, so they are left out.
@@ -30,7 +30,7 @@ fn layers_use_only_lower_layers() {
     wrong.retain(|((user, _), (used, _))| match (user.as_str(), used.as_str()) {
         // These files export the layers, and `backup` exports an item under its released path.
         ("lib" | "main" | "renamed", _) | ("backup", "renamed") => false,
-        // The compiler allows this only in the tests at the end of a file.
+        // The compiler allows a use of `crate::tests` only in test code, such as the tests at the end of a file.
         (_, "tests") => false,
         _ => depth(user).zip(depth(used)).is_none_or(|(user, used)| used < user),
     });
@@ -42,7 +42,7 @@ fn module_uses_have_no_cycle() {
     let mut left = uses();
     left.retain(|(user, used)| user != used && user.0 == used.0 && GROUPS.contains(&user.0.as_str()));
     while !left.is_empty() {
-        // A module that uses no other cannot be part of a cycle, so the uses of it are dropped.
+        // A module that uses no other module cannot be part of a cycle, so drop the edges that lead to it.
         let users: BTreeSet<_> = left.iter().map(|(user, _)| user.clone()).collect();
         let before = left.len();
         left.retain(|(_, used)| users.contains(used));
@@ -58,7 +58,7 @@ fn paths_are_found_in_groups() {
     assert_eq!(found, ["a self", "a b", "a e", "f ", "g h", "j K"]);
 }
 
-/// The first two words of each path that a file names with `crate::`.
+/// Returns the first two segments of each `crate::` path in a file, ignoring comment lines.
 fn used_paths(text: &str) -> Vec<(String, String)> {
     let code: String = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
     let mut found = Vec::new();
@@ -72,7 +72,8 @@ fn used_paths(text: &str) -> Vec<(String, String)> {
     found
 }
 
-/// The items of the group with which the text begins. Any other text is one item.
+/// Returns the items of the `{...}` use group at the start of `text`, or `text` itself if it does not start with a
+/// group.
 fn branches(text: &str) -> Vec<&str> {
     let Some(group) = text.strip_prefix('{') else { return vec![text] };
     let (mut items, mut depth, mut start) = (Vec::new(), 0_usize, 0);

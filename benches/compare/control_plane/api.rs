@@ -1,4 +1,4 @@
-//! An administrator's client of the API server, on one HTTP/2 connection.
+//! A kube-apiserver client with administrator permissions, on one HTTP/2 connection.
 
 use std::error::Error;
 use std::path::Path;
@@ -15,14 +15,15 @@ use rustls::pki_types::pem::PemObject;
 use serde_json::Value;
 
 pub const TOKEN: &str = "secret";
-/// While the store lacks memory, the API server may leave even a request for its metrics unanswered for minutes.
+/// The timeout of a GET. While the store is short of memory, the API server may take minutes to respond, even to a
+/// request for its metrics.
 const READ_LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub struct Api(SendRequest<Full<Bytes>>);
 
 impl Api {
-    /// Connects to a port on loopback, and trusts the CA in this file.
+    /// Connects to a loopback port, and trusts the CA certificate in the file `authority`.
     pub async fn connect(port: u16, authority: &Path) -> Result<Self, Box<dyn Error>> {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(authority)?)?;
@@ -72,7 +73,7 @@ impl Api {
         serde_json::from_str(&text).map_err(|error| format!("{method} {path}: {error}"))
     }
 
-    /// Gives each event of a watch to `take`, until the server ends it.
+    /// Calls `on_event` for each event of a watch, until the API server closes the watch.
     pub async fn watch(&self, path: &str, mut on_event: impl FnMut(Value)) -> Result<(), String> {
         let (mut body, mut unread) = (self.send("GET", path, String::new()).await?, Vec::new());
         while let Some(frame) = body.frame().await {

@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const COMPONENT_FLAGS: [&str; 4] =
     ["--leader-elect=false", "--secure-port=0", "--kube-api-qps=200", "--kube-api-burst=400"];
 
-/// A process that ends when this is dropped.
+/// A Kubernetes control plane process, which is killed on drop.
 struct Component {
     name: &'static str,
     process: Process,
@@ -50,7 +50,7 @@ pub struct Components {
 }
 
 impl Components {
-    /// Returns when pods can be created.
+    /// Starts the API server, scheduler and controller manager. Returns when pods can be created.
     pub async fn start(store: &str, files: &Certificates) -> Result<Self, String> {
         let port = free_port();
         write_credentials(port, files).map_err(|error| format!("credentials: {error}"))?;
@@ -77,7 +77,7 @@ impl Components {
         Ok(this)
     }
 
-    /// The API server is ready only while it reaches the store.
+    /// Waits until the API server is ready, which requires that it can reach the store.
     pub async fn wait_until_ready(&mut self) -> Result<(), String> {
         self.wait_for("/readyz").await
     }

@@ -15,7 +15,7 @@ impl Metrics {
         Self(series.collect())
     }
 
-    /// The growth of each series.
+    /// Returns the increase of each series since `before`.
     pub fn since(mut self, before: &Self) -> Self {
         self.0.iter_mut().for_each(|(series, value)| *value -= before.0.get(series).unwrap_or(&0.0));
         self
@@ -28,7 +28,7 @@ impl Metrics {
         named.filter(|(labels, _)| labels.is_empty() || labels.starts_with('{'))
     }
 
-    /// The sum of the series that have this text in their labels.
+    /// Returns the sum of the series of metric `name` whose labels contain `text`.
     pub fn sum(&self, name: &str, text: &str) -> f64 {
         self.series(name).filter(|(labels, _)| labels.contains(text)).fold(0.0, |sum, (_, value)| sum + value)
     }

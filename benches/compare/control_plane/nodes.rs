@@ -13,7 +13,7 @@ use super::workload::SharedTally;
 /// A kubelet's defaults: it renews its lease every 10 s, and reports an unchanged status every 5 minutes.
 const LEASE_INTERVAL: Duration = Duration::from_secs(10);
 const RENEWALS_PER_STATUS: u32 = 30;
-/// The images that a node reports. They are most of its object.
+/// The number of images that a node reports. They make up most of the Node object.
 const IMAGES: u32 = 20;
 /// The time that a container takes to start, and to stop.
 const CONTAINER_TIME: Duration = Duration::from_millis(500);
@@ -63,7 +63,8 @@ impl Node {
         Ok(Self { api, number, name, lease })
     }
 
-    /// The renewals of all `nodes` are spread over the interval.
+    /// Renews the node's lease and reports its status forever. `nodes` is the total node count, used to spread all
+    /// nodes' renewals evenly over the interval.
     pub async fn run(mut self, nodes: u32, tally: SharedTally) {
         let mut ticks = interval_at(Instant::now() + LEASE_INTERVAL * self.number / nodes, LEASE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -81,7 +82,7 @@ impl Node {
 
     async fn renew(&mut self) -> Result<(), String> {
         let path = format!("{LEASES}/{}", self.name);
-        // After a failure, the version of the lease is unknown.
+        // After a failed renewal, the lease's resource version is unknown, so read the lease again.
         let mut lease = match self.lease.take() {
             Value::Null => self.api.request("GET", &path, &Value::Null).await?,
             known => known,
@@ -99,7 +100,7 @@ fn conditions() -> Value {
     kinds.map(condition).into()
 }
 
-/// Starts and stops the pods of all nodes. One watch serves them all; the API server would answer the watches of real
+/// Starts and stops the pods of all nodes, using a single watch. The API server would serve the watches of real
 /// kubelets from its cache, so the store sees no difference.
 pub async fn run_pods(api: Api, tally: SharedTally) {
     let (mut is_stopping, mut tasks, mut version, mut count) =
@@ -108,12 +109,12 @@ pub async fn run_pods(api: Api, tally: SharedTally) {
         let path = format!("{PODS}?watch=1&fieldSelector=spec.nodeName!%3D&resourceVersion={version}");
         let watched = api.watch(&path, |mut event| {
             while tasks.try_join_next().is_some() {}
-            // An error has no version, so the next watch begins with all pods.
+            // An ERROR event has no resource version, so the next watch starts by listing all pods.
             let object = event["object"].take();
             text(&object["metadata"]["resourceVersion"]).clone_into(&mut version);
             let (uid, stops) =
                 (text(&object["metadata"]["uid"]), object["metadata"]["deletionTimestamp"].is_string());
-            // The driver acts once when a pod appears, and once when it is to stop.
+            // Act once when a pod appears, and once when it is marked for deletion.
             if matches!(text(&event["type"]), "DELETED" | "ERROR") {
                 is_stopping.remove(uid);
             } else if is_stopping.insert(uid.to_owned(), stops) != Some(stops) {

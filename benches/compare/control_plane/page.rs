@@ -1,4 +1,4 @@
-//! The page of results for the real control plane.
+//! Formats the results page of the benchmark with a real Kubernetes control plane.
 
 use serde_json::{Value, json};
 
@@ -7,11 +7,11 @@ use crate::figures::figure;
 use crate::report::{ONCE, Report, number, spread};
 
 pub const MINIMUM_MEMORY: &str = "minimum memory limit";
-/// This case describes the load, and has no ratio.
+/// The name of the case that describes the load itself, and has no ratio between the servers.
 pub const LOAD: &str = "load";
 
 const CPU: &str = "CPU in ms";
-/// The name of a row, its metric, a text in the labels, and the factor to its unit.
+/// For each table row: its name, the metric, a substring of the labels, and the factor that converts to the row's unit.
 const COUNTERS: [(&str, &str, &str, f64); 9] = [
     ("transactions", "grpc_server_started_total", "\"Txn\"", 1.0),
     ("ranges", "grpc_server_started_total", "\"Range\"", 1.0),
@@ -37,7 +37,7 @@ with `--listen-client-http-urls`.
 and sustains the load for a minute, without errors and within twice its usual p99, in one of two attempts. Decklog sizes its caches from the limit, and etcd runs without \
 `GOMEMLIMIT`. This limit leaves no headroom, so use [the sizing guide](../../docs/sizing.md) for capacity planning.";
 
-/// The rates of a period, by the names of their rows.
+/// Returns the per-second rates of the store's counters, keyed by row name.
 pub(super) fn rates(store: &StoreUsage) -> Value {
     let rate = |(name, metric, label, factor): (&str, &str, &str, f64)| {
         (name.to_owned(), json!(store.metrics.sum(metric, label) * factor / store.seconds))
@@ -46,7 +46,7 @@ pub(super) fn rates(store: &StoreUsage) -> Value {
     Value::Object(COUNTERS.into_iter().map(rate).chain([cpu]).collect())
 }
 
-/// The page, around the table of `ratios`.
+/// Returns the results page, which embeds the Markdown table `ratios`.
 pub fn table(report: &Report, ratios: &str) -> String {
     let case = |name| report.cases.iter().find(|case| case.name == name);
     let (Some(load), Some(memory)) = (case(LOAD), case(MINIMUM_MEMORY)) else { return ratios.to_owned() };
@@ -62,7 +62,7 @@ pub fn table(report: &Report, ratios: &str) -> String {
         // The table shows the median limit, which may differ from that of the first round.
         let median = spread(rounds, ONCE).median;
         let index = rounds.iter().position(|round| (number(round, ONCE) - median).abs() < 1.0).unwrap_or(0);
-        // The body of a failed response would repeat its status.
+        // Cut off the JSON body of a failed response, which only repeats the status.
         of_first(&rounds[index..], "with_half").split(": {").next().unwrap_or_default().to_owned()
     });
     let mut text = format!(

@@ -1,4 +1,5 @@
-//! The load on the control plane: nodes, and Deployments that are rolled one after the other at a steady rate.
+//! The load on the control plane: simulated nodes, and Deployments that are rolled out one after another at a steady
+//! rate.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,7 +23,7 @@ const START_LIMIT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 
-/// All numbers of a cluster follow from that of its nodes.
+/// The size of a Kubernetes cluster. The number of nodes determines all other counts.
 #[derive(Clone, Copy)]
 pub struct Size {
     pub nodes: u32,
@@ -49,7 +50,7 @@ impl Size {
     }
 }
 
-/// What the driver has seen since the last look.
+/// The number of started pods, and the first failure, since the last call of `Workload::take_tally`.
 #[derive(Default)]
 pub struct Tally {
     pub started_pods: u32,
@@ -72,14 +73,15 @@ impl SharedTally {
     }
 }
 
-/// The driver's tasks. They end when this is dropped.
+/// The tasks that simulate nodes and roll out Deployments. They are aborted on drop.
 pub struct Workload {
     tasks: JoinSet<()>,
     tally: SharedTally,
 }
 
 impl Workload {
-    /// Registers the nodes and creates the Deployments. Returns when their pods run, and the rolling has begun.
+    /// Registers the nodes and creates the Deployments. Returns when their pods are running and the rollouts have
+    /// started.
     pub async fn start(api: &Api, size: Size) -> Result<Self, String> {
         let mut this = Self { tasks: JoinSet::new(), tally: SharedTally::default() };
         let mut registered = Vec::new();

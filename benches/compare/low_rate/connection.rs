@@ -28,7 +28,7 @@ pub struct Connection {
     prefix: String,
     requests: SendRequest<Bytes>,
     activity: Arc<Activity>,
-    /// The transport, the watch and the pings. A task only ends with a failure, which it returns.
+    /// The tasks for the transport, the watch and the pings. A task exits only on failure, and returns the error.
     tasks: JoinSet<String>,
 }
 
@@ -39,7 +39,7 @@ struct Activity {
     pings: AtomicUsize,
 }
 
-/// The messages of one response.
+/// The gRPC messages in one HTTP/2 response body.
 struct Responses {
     body: RecvStream,
     /// The error of a response that has only headers.
@@ -96,7 +96,7 @@ impl Connection {
     }
 
     /// # Errors
-    /// The connection or its watch has ended.
+    /// The connection has closed, or its watch or a ping has failed.
     pub fn check(&mut self) -> Result<(), Box<dyn Error>> {
         self.tasks.try_join_next().map_or(Ok(()), |failure| Err(failure?.into()))
     }
@@ -162,7 +162,7 @@ impl Responses {
             };
             self.body.flow_control().release_capacity(data.len())?;
             self.unread.extend_from_slice(&data);
-            // While a ping is pending, nobody waits for this.
+            // Triggers a ping. While a ping is pending, `send_pings` is not waiting, so this has no effect.
             self.activity.has_data.notify_waiters();
         }
     }

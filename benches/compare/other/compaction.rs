@@ -1,5 +1,5 @@
-//! Time and CPU of a compaction after the same 1000 changes, in a store and in one of ten times its size. The smaller
-//! store has 320 MB of values of 10 KB, unless `--megabytes` says otherwise. Each figure is the median of the rounds.
+//! Measures the duration and CPU time of a compaction after 1000 changes, in two stores whose sizes differ tenfold. The
+//! smaller store has 320 MB of 10 KB values, unless `--megabytes` is given. Each figure is the median of the rounds.
 
 use std::process::Command;
 use std::time::Instant;
@@ -29,7 +29,7 @@ pub async fn measure(options: &Options) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the milliseconds of the command, and those of the server's CPU.
+/// Runs a physical compaction. Returns its duration and the server's CPU time, both in ms.
 async fn compact(member: &Member, tool: &str) -> Result<(f64, f64), String> {
     let (pid, endpoint) = (member.running_pid()?, member.endpoint());
     let revision = client::known_revision(&client::channel(&endpoint)?).await?;

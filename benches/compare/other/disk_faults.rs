@@ -15,11 +15,12 @@ use crate::load::output_of;
 use crate::options::Options;
 use crate::servers::{Cluster, Machine};
 
-/// The name, the command that begins the fault, and the longest pause that Decklog may have, in seconds.
+/// For each fault: its name, the shell command that injects it, and the longest write pause allowed for Decklog, in
+/// seconds.
 const FAULTS: [(&str, &str, u64); 3] = [
     // Both commands fail when the space is used up.
     ("full", "fallocate --length 1G disk/most || cat /dev/zero >disk/rest || true", 3),
-    // ext4 does the same after an error of its device.
+    // ext4 aborts the filesystem in the same way after a device error.
     ("failing", "mount -o remount,abort disk || ! touch disk/probe", 3),
     ("hanging", "fsfreeze --freeze disk", 10),
 ];
@@ -32,7 +33,7 @@ const CALL_LIMIT: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(20);
 const TIME_UNDER_NEW_LEADER: Duration = Duration::from_secs(3);
 
-/// Runs its command in the folder when it is dropped.
+/// Runs a shell command in a directory on drop.
 struct Cleanup<'a>(&'a Path, &'a str);
 
 impl Drop for Cleanup<'_> {
@@ -62,7 +63,8 @@ pub async fn measure(options: &Options) -> Result<(), String> {
     result
 }
 
-/// Returns the longest pause, and what went wrong.
+/// Injects `fault` on the leader's disk. Returns the longest write pause, and an error unless writes resumed under a
+/// new leader.
 async fn run(binary: &str, fault: &str) -> Result<(Duration, Result<(), &'static str>), String> {
     let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
     let dir = dir.path();
@@ -75,7 +77,8 @@ async fn run(binary: &str, fault: &str) -> Result<(Duration, Result<(), &'static
     cluster.members[0].settings.more_flags.push(format!("--data-dir={}/disk/data", dir.display()));
     let cluster = cluster.launch().await?;
     let first = make_first_lead(&cluster.endpoints()).await?;
-    // This is dropped before the cluster, because a process on a frozen disk cannot end. It fails on other disks.
+    // `_thaw` is dropped before the cluster, because a process on a frozen disk cannot exit. The command's failure on a
+    // disk that is not frozen is ignored.
     let _thaw = Cleanup(dir, "fsfreeze --unfreeze disk || true");
     shell(dir, fault)?;
 
@@ -100,7 +103,7 @@ async fn run(binary: &str, fault: &str) -> Result<(Duration, Result<(), &'static
     Ok(if silence > longest { (silence, Err("writes have not resumed")) } else { (longest, outcome) })
 }
 
-/// Returns the id of the first member, once the second one follows it.
+/// Transfers leadership to the first member, and returns its ID once the second member follows it.
 async fn make_first_lead(endpoints: &[String]) -> Result<u64, String> {
     let started = Instant::now();
     while started.elapsed() < TIMEOUT {
@@ -111,7 +114,7 @@ async fn make_first_lead(endpoints: &[String]) -> Result<u64, String> {
                 return Ok(first);
             }
             let leader = client::channel(&endpoints[client::leader(endpoints).await?])?;
-            // The next turn shows whether this has worked.
+            // Ignore errors: the next iteration checks whether the leadership transfer succeeded.
             drop(
                 MaintenanceClient::new(leader).move_leader(pb::MoveLeaderRequest { target_id: first }).await,
             );
@@ -121,7 +124,7 @@ async fn make_first_lead(endpoints: &[String]) -> Result<u64, String> {
     Err("the first member does not become the leader".to_owned())
 }
 
-/// The id of the member, and that of its leader.
+/// Returns the member's ID and the ID of its leader.
 async fn member_and_leader_ids(endpoint: &str) -> Option<(u64, u64)> {
     let mut member = MaintenanceClient::new(client::channel(endpoint).ok()?);
     let status = tokio::time::timeout(CALL_LIMIT, member.status(pb::StatusRequest {})).await.ok()?.ok()?;

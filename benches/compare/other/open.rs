@@ -1,5 +1,6 @@
-//! The time until `decklog open` serves a snapshot, against that of `decklog snapshot restore`. The snapshot has 2000 MB
-//! of values of 4 KiB, unless `--megabytes` says otherwise, and needs 5 GB in `$TMPDIR`. The figures are medians.
+//! Compares the time until `decklog open` serves a snapshot with the duration of `decklog snapshot restore`. The
+//! snapshot has 2000 MB of 4 KiB values, unless `--megabytes` is given, and needs 5 GB in `$TMPDIR`. The figures are
+//! medians.
 
 use std::fs;
 use std::process::Command;
@@ -32,7 +33,7 @@ pub async fn measure(options: &Options) -> Result<(), String> {
         fs::remove_dir_all(dir.path().join("data")).map_err(describe)?;
         rustix::fs::sync();
         let started = UNIX_EPOCH.elapsed().map_err(|error| error.to_string())?;
-        // The command runs as soon as the copy has answered its first read.
+        // `open` runs `date` as soon as the opened copy has served its first read.
         let served = run("open snapshot -- date +%s%3N")?;
         let served: f64 = served.trim().parse().map_err(|error| format!("{served}: {error}"))?;
         opens.push(served - started.as_secs_f64() * 1e3);

@@ -21,7 +21,7 @@ use crate::servers::{Cluster, etcd_version};
 
 const MEMORY: &str = "/server_resident_bytes";
 const WATCHERS: &str = "watch-fanout --clients 1000 --streams 10";
-/// This case measures the member. All others measure the proxy.
+/// The only case that measures the member. All other cases measure the proxy.
 const MEMBER_CPU_CASE: &str = "1,000 watchers on one key: member CPU per event (µs)";
 /// The name, the JSON pointer to the figure, and the arguments of `decklog bench`.
 const COSTS: [(&str, &str, &str); 8] = [
@@ -34,7 +34,8 @@ const COSTS: [(&str, &str, &str); 8] = [
     ("1,000 watchers on one key: CPU per event (µs)", CPU, WATCHERS),
     (MEMBER_CPU_CASE, CPU, WATCHERS),
 ];
-/// With few tasks, those of healthy connections would take over the others' share. With more, they would end too late.
+/// The load of clients that stay connected while a member hangs. With fewer client tasks, those on healthy connections
+/// would take over the puts of the blocked ones. With more, the tasks would finish too late.
 const CONNECTED: &str = "put --connections 6 --clients 240 --rate 30 --command-timeout 1s";
 const PUTS_PER_SECOND: f64 = 30.0;
 const NEW_CLIENTS: usize = 9;
@@ -78,7 +79,8 @@ async fn costs(etcd: &str, options: &Options) -> Result<(), String> {
     Ok(())
 }
 
-/// The follower stops at second 9. The early clients are measured from then on, and the late ones from second 43.
+/// Measures clients of each proxy while one of three members hangs. A follower is frozen at second 9. The early clients
+/// are measured from then on, and the late clients from second 43.
 async fn hanging_member(etcd: &str, tool: &str) -> Result<(), String> {
     let cluster = Cluster::start(tool, 3, &[]).await?;
     let follower = &cluster.members[if client::leader(&cluster.endpoints()).await? == 2 { 1 } else { 2 }];
@@ -89,7 +91,7 @@ async fn hanging_member(etcd: &str, tool: &str) -> Result<(), String> {
             proxies.push(Proxy::start(binary, command, &cluster).await?);
         }
     }
-    // The two groups connect one after the other, so that each is spread evenly over the members.
+    // The early and the late clients connect at different times, so that each group is spread evenly over the members.
     let connected = async |delay, times| {
         sleep(Duration::from_secs(delay)).await;
         try_join_all(proxies.iter().map(|proxy| proxy.failed_percent(tool, times))).await
@@ -125,7 +127,7 @@ impl Proxy {
         }
         let (log, started) = (dir.join(&address), Instant::now());
         let mut process = Process::spawn(command, File::create(&log).map_err(|error| error.to_string())?);
-        // A probe would take a turn in the gateway's choice of members.
+        // Wait for a log line, because a probe connection would advance the gateway's round-robin choice of members.
         loop {
             let text = fs::read_to_string(&log).map_err(|error| error.to_string())?;
             if text.contains("ready to proxy client requests") || text.contains("started gRPC proxy") {
@@ -142,14 +144,16 @@ impl Proxy {
         Load::of(tool, &Vec::from_iter(args.split(' ')), std::slice::from_ref(&self.address), pids)
     }
 
-    /// The count of errors includes the warm-up, so this counts the missing successes, in steps of 5 %.
+    /// Returns the percentage of failed puts, rounded to a multiple of 5. It is derived from the rate of successful
+    /// puts, because the load tool's error count includes the warm-up.
     async fn failed_percent(&self, tool: &str, times: &str) -> Result<u32, String> {
         let load = self.load(tool, &format!("{CONNECTED} {times}"), &[]).allowing_errors();
         let failed = 1.0 - number(&load.run_in_background().await?, RATE) / PUTS_PER_SECOND;
         Ok(5 * (20.0 * failed).round() as u32)
     }
 
-    /// The cells with the failed clients, and with the slowest other one.
+    /// Runs new clients one after another. Returns two table cells: how many clients failed, and the time of the
+    /// slowest successful one.
     async fn new_clients(&self, tool: &str) -> Result<String, String> {
         let mut put = Command::new(tool);
         put.args([

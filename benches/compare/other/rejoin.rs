@@ -1,5 +1,6 @@
-//! The time from the start of a member without data until it votes, with `--initial-cluster-state=auto`. The store has
-//! 100 MB, unless `--megabytes` says otherwise. Each of three members loses its data in turn, so one is the leader.
+//! Measures how long a wiped member needs from startup until it is a voter again, with `--initial-cluster-state=auto`.
+//! The store has 100 MB, unless `--megabytes` is given. Each of three members is wiped in turn, so one of them is the
+//! leader.
 
 use std::time::{Duration, Instant};
 
@@ -26,7 +27,8 @@ pub async fn measure(options: &Options) -> Result<(), String> {
     Ok(())
 }
 
-/// A learner is healthy, but not ready.
+/// Returns the time until `/readyz` succeeds, which shows that the member is a voter. A learner is healthy, but not
+/// ready.
 async fn time_until_ready(member: &mut Member) -> Result<Duration, String> {
     let (port, started) = (member.settings.client_port, Instant::now());
     loop {

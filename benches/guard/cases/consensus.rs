@@ -1,4 +1,4 @@
-//! A single member: from waiting commands to committed entries.
+//! Counts the instructions that a single member needs to turn proposals into committed entries.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ const CLUSTER: ClusterId = ClusterId(2);
 const COMMANDS: usize = 100;
 const ENTRIES: usize = 10;
 
-/// Turns waiting commands into committed entries, in raft and in the log on disk.
+/// Counts the cost of committing proposals, including raft and the WAL on disk.
 pub fn proposals(counter: &Counter, directory: &Path) {
     let mut node = leader(directory, &Metrics::new(false));
     let mut callers = Vec::new();
@@ -44,7 +44,7 @@ pub fn proposals(counter: &Counter, directory: &Path) {
     });
 }
 
-/// Returns the number of committed entries.
+/// Proposes `batch`, steps raft until it has no more work, and returns the number of committed entries.
 fn commit(node: &mut Node, batch: Vec<Proposal>) -> usize {
     node.propose(batch);
     let mut committed = 0;

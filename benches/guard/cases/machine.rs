@@ -1,4 +1,4 @@
-//! The state machine over a store on disk, in one thread. Its parts are those of the server's stages.
+//! A single-threaded state machine on a disk store, built from the same components as the server's pipeline.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub struct StateMachine {
 impl StateMachine {
     /// Opens a store in an empty directory, and fills it with `keys` keys.
     pub fn filled(directory: &Path, keys: usize) -> Self {
-        // The whole store fits.
+        // The cache is large enough for the whole store.
         let options = DiskStoreOptions { cache_bytes: 64 << 20, ..DiskStoreOptions::default() };
         let store: Arc<dyn Store> =
             Arc::new(DiskStore::open(directory, &options).expect("the directory is empty"));
@@ -68,7 +68,7 @@ impl StateMachine {
         self.persist.write(&published.store_batch).expect("the disk works");
     }
 
-    /// Runs a compaction slice that checks this number of revisions and keeps all.
+    /// Runs one compaction step, which checks `revisions` revisions and keeps them all.
     pub fn compaction_slice(&self, revisions: usize) {
         let through = self.reader.revision();
         let next = self.store.retain(FullRevision::default(), through, revisions, &mut |_| true);

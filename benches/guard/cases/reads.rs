@@ -28,9 +28,10 @@ pub fn ranges(counter: &Counter, machine: &StateMachine) {
     read("range-count-100000", 0, vec![count; 100]);
 }
 
-/// A page costs the same in a small store and in one with 100 times as many keys after it. Both stores write the pages
-/// in one entry, because the distance of the pairs in the store affects the cost. A page at an older revision may cost
-/// no more either. Clients that read page by page use the revision of the first page.
+/// Counts page reads in a small store, and in one with 100 times as many keys after the pages. The costs should be
+/// equal. Both stores write the pages' keys in one entry, because the distance between key-value pairs in the store
+/// affects the cost. A page at an older revision should cost no more either: paginating clients read at the revision of
+/// their first page.
 pub fn pages_of_both_stores(counter: &Counter, large: &mut StateMachine, directory: &Path) {
     let early_key = |number: usize| Bytes::from(format!("/registry/leases/lease-{number:06}"));
     let mut small = StateMachine::filled(directory, 0);
@@ -56,7 +57,7 @@ fn read(
     (case, pairs): (&str, usize),
     requests: Vec<RangeRequest>,
 ) {
-    // The cache does not keep a block on its first miss.
+    // Run one extra warm-up, because the cache does not keep a block on its first miss.
     respond(machine, pairs, &requests);
     let inputs = [requests.clone(), requests];
     counter.count(case, inputs[0].len(), inputs, |requests| respond(machine, pairs, &requests));
@@ -72,7 +73,7 @@ fn range_request(key: Bytes, range_end: &'static [u8], limit: usize) -> RangeReq
     RangeRequest { key, range_end, limit: limit as i64, ..RangeRequest::default() }
 }
 
-/// Answers requests from the newest snapshot. Each response has `pairs` pairs.
+/// Builds the responses to `requests` from the latest snapshot. Each response has `pairs` key-value pairs.
 fn respond(machine: &StateMachine, pairs: usize, requests: &[RangeRequest]) {
     for request in requests {
         match machine.reader.snapshot().answer(request, &ResponseHeader::default()) {

@@ -1,4 +1,4 @@
-//! Batches of changes that the hub delivers to several streams. All streams watch all keys.
+//! Counts the cost of delivering batches of changes from the watch hub to several streams, which all watch all keys.
 
 use std::future::Future;
 use std::hint::black_box;
@@ -43,7 +43,7 @@ pub fn events(counter: &Counter, machine: &mut StateMachine) {
     }
 }
 
-/// The hub with its streams, and the future of the front thread that serves them.
+/// The watch hub with its streams, and the reply queue future that a client-facing thread would run for them.
 struct WatchedHub {
     hub: HubThread,
     input: HubInput,
@@ -84,7 +84,7 @@ impl WatchedHub {
         poll(&mut self.front);
         let mut events = 0;
         for (_, responses) in &mut self.streams {
-            // As in the server, the messages of a stream share pieces.
+            // As in the server, several messages of a stream are encoded into one chunk.
             let mut chunk = WatchPiece::default();
             while let Poll::Ready(Some(queued)) = responses.poll_next(&mut context()) {
                 if let HubResponse::Events { id, revision, events: batch, .. } = queued.answer {

@@ -1,4 +1,4 @@
-//! Encoding and decoding of messages and commands, and appending to the log.
+//! Counts the cost of encoding and decoding messages and commands, and of appending to the WAL.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ pub fn messages(counter: &Counter) {
     });
 }
 
-/// Appends entries to the log on disk. The flush itself runs in the kernel and is not counted.
+/// Counts appending entries to the WAL. The fsync itself runs in the kernel and is not counted.
 pub fn log(counter: &Counter, directory: &Path) {
     let disk = Arc::new(RealDisk::new(directory).expect("the directory is writable"));
     let owner = Owner { member: MemberId(1), cluster: ClusterId(1) };

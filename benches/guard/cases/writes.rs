@@ -37,7 +37,7 @@ fn entries(per_entry: usize, commands: impl Iterator<Item = Kind>) -> Vec<Bytes>
     commands.collect::<Vec<_>>().chunks(per_entry).map(|commands| entry(commands.to_vec())).collect()
 }
 
-/// The cost of a slice does not depend on the size of the rest.
+/// Counts one compaction step of 100 revisions, whose cost must not depend on the size of the store.
 pub fn compaction(counter: &Counter, machine: &StateMachine) {
     counter.count("compaction-slice-100", 1, [100; 2], |revisions| machine.compaction_slice(revisions));
 }

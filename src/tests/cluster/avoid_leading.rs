@@ -1,4 +1,4 @@
-//! The rules of `--avoid-leading`, step by step. `simulation::reluctance` has the long and the random runs.
+//! Step-by-step tests of the `--avoid-leading` rules. `simulation::avoid_leading` has the long and the randomized runs.
 
 use super::known_bugs::{put, run_ticks, write};
 use super::process::ELECTION_TICKS;
@@ -8,7 +8,7 @@ use crate::pipeline::consensus::{Message, MessageType};
 
 const ALL: [u64; 3] = [1, 2, 3];
 
-/// Member 1 leads.
+/// Returns a cluster of three voters with member 1 as the leader. The listed members have `--avoid-leading`.
 fn cluster(avoids_leading: &[u64]) -> Script {
     let mut script = Script::new(3);
     avoids_leading.iter().for_each(|id| script.process(*id).node().avoid_leading());
@@ -16,7 +16,8 @@ fn cluster(avoids_leading: &[u64]) -> Script {
     script
 }
 
-/// Lets these election timeouts pass. Returns the leader.
+/// Runs the cluster for `timeouts` election timeouts, delivering only the messages that `filter` accepts. Returns the
+/// ID of the leader afterwards.
 fn leader_after(script: &mut Script, timeouts: usize, filter: impl FnMut(&Message) -> bool) -> u64 {
     run_ticks(script, &ALL, timeouts * ELECTION_TICKS, filter);
     ALL.into_iter().find(|id| script.process(*id).is_leader()).expect("a member leads")
@@ -38,7 +39,8 @@ fn a_successor_must_pass_ten_consecutive_checks_in_one_term() {
     assert_eq!(leader_after(script, 9, |_| true), 1);
     assert_eq!(leader_after(script, 2, |message| message.from != 3), 1);
     assert_eq!(leader_after(script, 8, |_| true), 1);
-    // Between two checks, so that the next one already has a report of the new term.
+    // Change the term midway between two of the leader's readiness checks, so that the next check already sees a report
+    // from the new term.
     run_ticks(script, &ALL, ELECTION_TICKS / 2, |_| true);
     move_leader(script, 1, 2);
     move_leader(script, 2, 1);
@@ -71,7 +73,8 @@ fn slow_members_lagging_members_and_learners_are_not_successors() {
         script.settle(no_appends_to_3);
     }
     assert_eq!(leader_after(script, 12, no_appends_to_3), 1);
-    // An attempt would have begun the pause.
+    // Member 3 catches up and takes over. If the leader had attempted a transfer while member 3 lagged, the cooldown
+    // after that attempt would prevent this.
     assert_eq!(leader_after(script, 11, |_| true), 3);
 
     let script = &mut Script::with_learners(1, 2);
@@ -94,7 +97,8 @@ fn cooldown_after_a_failed_transfer_outlasts_the_term_but_exempts_a_degraded_lea
     assert_eq!(leader_after(script, 3, |_| true), 3);
 }
 
-/// Raft would give up the first transfer, and `move-leader` would wait for ever.
+/// If `--avoid-leading` started a second leadership transfer, raft would abort the first one, and `move-leader` would
+/// wait forever.
 #[test]
 fn avoid_leading_does_not_override_a_transfer_in_progress() {
     let script = &mut cluster(&[1, 2]);
@@ -108,7 +112,8 @@ fn avoid_leading_does_not_override_a_transfer_in_progress() {
 #[test]
 fn a_stopping_leader_ranks_successors_by_disk_health_then_by_the_flag() {
     for (flagged, preferred) in [(2, 3), (3, 2)] {
-        // The members with a full disk, the ticks for which the near one is silent, and the successor.
+        // Each case lists the members with a full disk, the number of ticks for which the member without
+        // `--avoid-leading` is silent, and the expected successor.
         let cases: [(&[u64], _, _); 6] = [
             (&[], 0, preferred),
             (&[], 3, preferred),

@@ -1,5 +1,6 @@
-//! The committed entries in order, with their effect on the naive model and on a plain list of members. The first
-//! member that applies an entry adds it. All others must have the same entry with the same outcomes.
+//! The reference copy of a simulated cluster's committed raft log, with its effect on the naive model and on a plain
+//! member list. The first member to apply an entry adds it here. Every other member must apply the same entry with the
+//! same outcomes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,11 +23,11 @@ pub struct CommittedLog {
     pub naive: NaiveModel,
     pub members: BTreeMap<u64, pb::Member>,
     pub removed: BTreeSet<u64>,
-    /// The entries after the first one, which creates the cluster.
+    /// The committed entries in order, except for the first entry of the raft log, which bootstraps the cluster.
     entries: Vec<Entry>,
 }
 
-/// An applied command, with its proposer and its term.
+/// A successfully applied command, with the ID of the member that proposed it and the term of its entry.
 pub struct AppliedCommand {
     pub command: Command,
     pub proposer: u64,
@@ -39,12 +40,13 @@ impl CommittedLog {
         Self { naive: NaiveModel::default(), members, removed: BTreeSet::new(), entries: Vec::new() }
     }
 
-    /// The index of the newest entry.
+    /// Returns the raft index of the latest committed entry.
     pub fn index(&self) -> u64 {
         BEGINNING.index.0 + self.entries.len() as u64
     }
 
-    /// Records an entry that a member has applied. Returns its successful commands if no member has applied it before.
+    /// Records an entry that a member has applied, and checks its outcomes. Returns the entry's successful commands if
+    /// this member is the first to apply it, and nothing otherwise.
     pub fn record_applied(&mut self, seed: u64, applied: Applied) -> Vec<AppliedCommand> {
         let Applied { position, data, outcomes } = applied;
         let index = position.index.0;
@@ -71,7 +73,8 @@ impl CommittedLog {
             let is_stale = command.only_in_term != 0 && command.only_in_term != term;
             let outcome = match found {
                 _ if is_stale => Err(Rejection::OtherTerm),
-                // The model has no users. `simulation::tokens` checks what they were allowed to do.
+                // The naive model has no users, so accept any auth rejection. `simulation::tokens` checks that the
+                // commands that did succeed were permitted.
                 Err(Rejection::Auth(_)) => found.clone(),
                 _ => self.apply_command(&command),
             };

@@ -1,4 +1,5 @@
-//! The disks of a machine, which survive a crash: log, store, and a second store for a received snapshot.
+//! The disks of a simulated machine, which outlive its process: the WAL, the live store, and a second store for a
+//! received snapshot.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +11,7 @@ use crate::state::snapshot::Importer;
 use crate::storage::disk::{Disk, MemoryDisk};
 use crate::storage::{MemoryStore, Store};
 
-/// Clones are cheap and share the same disks.
+/// The in-memory disks of one machine. Clones are cheap and share the same disks.
 #[derive(Clone, Default)]
 pub struct Disks {
     pub wal: MemoryDisk,
@@ -25,7 +26,7 @@ struct Stores {
 }
 
 impl Disks {
-    /// Whether an error of the log has an injected cause.
+    /// Returns whether a fault was injected into the WAL's disk, so that a WAL error is expected.
     pub fn wal_has_fault(&self) -> bool {
         self.wal.failed_call().is_some() || self.wal_is_full.load(Ordering::Relaxed)
     }
@@ -34,7 +35,7 @@ impl Disks {
         self.wal.list().expect("listing has no faults").iter().filter(|name| name.ends_with(".spare")).count()
     }
 
-    /// Simulates a power cut.
+    /// Simulates a power failure. `seed` selects which unsynced data survives.
     pub fn crash(&self, seed: u64) {
         self.wal.crash(seed);
         let stores = self.stores.lock();
@@ -43,7 +44,8 @@ impl Disks {
         }
     }
 
-    /// Opens the store for a start. If the log begins after the live store, the received snapshot replaces that store.
+    /// Opens the store at startup. If the WAL continues after a snapshot (`begins_after`) that is ahead of the live
+    /// store, the store with the received snapshot becomes the live store.
     pub fn open(&self, begins_after: Option<LogPosition>) -> Arc<MemoryStore> {
         let mut stores = self.stores.lock();
         let received = stores.received.take();
@@ -66,7 +68,7 @@ impl Disks {
         })
     }
 
-    /// Replaces the live store by the received one.
+    /// Replaces the live store with the store that holds the received snapshot.
     pub fn replace_store(&self) {
         let mut stores = self.stores.lock();
         stores.live = stores.received.take().expect("a snapshot was received");

@@ -1,4 +1,4 @@
-//! One short test for each bug of a cluster that was found.
+//! Short regression tests for cluster bugs. The comment on each test describes the bug that it guards against.
 
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -10,7 +10,8 @@ use crate::pipeline::consensus::{ConsensusError, Message, MessageType};
 use crate::state::command::{Command, Kind};
 use crate::wire::etcdserverpb as pb;
 
-/// Simulated clusters, seed 1: raft searched the members in vain for the removed leader, and panicked.
+/// Bug found by the cluster simulation with seed 1: after the leader was removed, raft looked it up in the membership,
+/// did not find it, and panicked.
 #[test]
 fn a_leader_transfers_leadership_before_its_removal() {
     let mut script = Script::new(3);
@@ -24,8 +25,8 @@ fn a_leader_transfers_leadership_before_its_removal() {
     assert!(matches!(response.try_recv(), Ok(Ok(_))), "the new leader does not remove the old one");
 }
 
-/// Simulated clusters, seed 15: the remaining member forgot in a crash that a removal was committed. It then needed the
-/// vote of the removed member, which had already stopped for good.
+/// Bug found by the cluster simulation with seed 15: after a crash, the remaining member forgot that the removal of its
+/// peer was committed. It then needed the vote of the removed member, which had already stopped permanently.
 #[test]
 fn a_committed_removal_survives_a_crash() {
     for crash_store in [false, true] {
@@ -44,15 +45,15 @@ fn a_committed_removal_survives_a_crash() {
     }
 }
 
-/// Simulated clusters, seed 1330: a leader committed its own removal, which its predecessor had proposed. It stopped
-/// before the other member knew of the commit.
+/// Bug found by the cluster simulation with seed 1330: a leader committed its own removal, which the previous leader
+/// had proposed. It shut down before the remaining member learned of the commit.
 #[test]
 fn a_removed_leader_first_informs_the_remaining_members() {
     let mut script = Script::new(2);
     script.elect(1);
     let index = script.process(1).applied().index.0 + 1;
     let _removal = script.remove(1, 2);
-    // Member 2 receives the entry, but its answer is lost.
+    // Member 2 receives the removal entry, but its response is lost.
     script.settle(|message| message.from == 1);
     for _ in 0..4 * ELECTION_TICKS {
         script.tick(1);
@@ -69,8 +70,8 @@ fn a_removed_leader_first_informs_the_remaining_members() {
     script.elect(1);
 }
 
-/// A member that lost its leader right after a snapshot campaigned from its old log position. The log no longer had
-/// that position, so raft panicked.
+/// Bug: a member that lost its leader right after installing a snapshot campaigned from its old raft log position. The
+/// raft log no longer contained that position, so raft panicked.
 #[test]
 fn a_member_can_campaign_right_after_a_snapshot() {
     let mut script = Script::new(3);
@@ -90,7 +91,8 @@ fn a_member_can_campaign_right_after_a_snapshot() {
     assert!(script.process(1).receive_snapshot(&snapshot));
     script.run(1);
     assert_eq!(script.process(1).applied(), script.process(3).applied());
-    // These ticks come before the next run, which would tell raft the applied index.
+    // Tick raft directly, without a loop iteration in between, because an iteration would update raft's applied index
+    // and hide the bug.
     (0..2 * ELECTION_TICKS).for_each(|_| script.process(1).node().tick());
     let kinds: Vec<_> = script.run(1).iter().map(Message::get_msg_type).collect();
     assert!(kinds.contains(&MessageType::MsgRequestPreVote), "member 1 does not campaign: {kinds:?}");
@@ -108,13 +110,15 @@ fn revoke() -> Kind {
     Kind::LeaseRevoke(pb::LeaseRevokeRequest { id: 5 })
 }
 
+/// Proposes a command at member `id`, delivers all messages, and asserts that the command succeeds.
 pub(super) fn write(script: &mut Script, id: u64, kind: Kind) {
     let mut response = script.process(id).propose(&kind.into());
     script.settle(|_| true);
     assert!(matches!(response.try_recv(), Ok(Ok(_))));
 }
 
-/// Lets these ticks pass for these members.
+/// Advances the members `ids` by `ticks` ticks. After each tick, delivers the messages that `filter` accepts and drops
+/// the others.
 pub(super) fn run_ticks(
     script: &mut Script,
     ids: &[u64],
@@ -127,7 +131,8 @@ pub(super) fn run_ticks(
     }
 }
 
-/// A single voter read without a barrier, although its learner had applied more.
+/// Bug: a sole voter served linearizable reads without a read barrier, although its learner had already applied later
+/// entries.
 #[test]
 fn a_single_voter_waits_for_what_its_learner_has_applied() {
     let mut script = Script::with_learners(1, 1);
@@ -145,7 +150,8 @@ fn a_single_voter_waits_for_what_its_learner_has_applied() {
     assert!(matches!(renewal.try_recv(), Ok(Ok(Ok(0)))));
 }
 
-/// Renewals without a barrier needed an answer from every member. Here no message arrives, so no barrier ends.
+/// Bug: confirming a lease renewal without a read barrier required a status response from every member, instead of a
+/// majority. The test delivers no raft messages, so no read barrier can complete.
 #[test]
 fn a_majority_of_voters_in_the_term_confirms_a_renewal() {
     for (responder, later_terms, is_confirmed) in [(2, 0, true), (2, 1, false), (4, 0, false)] {
@@ -162,7 +168,7 @@ fn a_majority_of_voters_in_the_term_confirms_a_renewal() {
     }
 }
 
-/// After a stall, the loop proposed commands whose clients had given up long before.
+/// Bug: after a stall, the consensus loop proposed commands whose clients had given up long before.
 #[test]
 fn only_commands_of_the_leader_outlive_their_callers() {
     let mut script = Script::new(1);
@@ -177,7 +183,8 @@ fn only_commands_of_the_leader_outlive_their_callers() {
     assert!(!script.process(1).leases.exists(LeaseId(5)));
 }
 
-/// A client revoked its lease at a follower, and granted the id again. The leader had applied neither, and expired it.
+/// Bug: a client revoked its lease through a follower, and was granted a new lease with the same ID. The leader had
+/// applied neither command, so it expired the old lease, which revoked the new one.
 #[test]
 fn expiry_of_a_revoked_lease_does_not_revoke_a_new_lease_with_the_same_id() {
     let mut script = Script::new(3);
@@ -197,8 +204,8 @@ fn expiry_of_a_revoked_lease_does_not_revoke_a_new_lease_with_the_same_id() {
     assert!(script.process(1).leases.exists(LeaseId(5)));
 }
 
-/// A leader's revocation was lost with its leadership. When it led again, the expiry of that lease waited for the index
-/// of the lost entry, which an idle cluster never reached.
+/// Bug: a revocation that the leader had proposed was lost when it lost leadership. When it became leader again, the
+/// expiry of that lease waited for the index of the lost entry, which an idle cluster never reached.
 #[test]
 fn a_revocation_that_was_never_committed_delays_no_expiry() {
     let mut script = Script::new(3);
@@ -223,8 +230,8 @@ fn a_revocation_that_was_never_committed_delays_no_expiry() {
     assert!(!script.process(1).leases.exists(LeaseId(5)));
 }
 
-/// An expiry waited for `apply`. The job then started a lease that was granted meanwhile at the time at which its own
-/// wait had begun, so that lease ended early.
+/// Bug: while the expiry job waited for `apply`, another lease was granted. The job then started that lease's TTL from
+/// the time at which the wait had started, so the lease expired early.
 #[test]
 fn a_lease_that_is_granted_during_a_slow_expiry_gets_its_full_time() {
     let mut script = Script::new(3);
@@ -245,11 +252,13 @@ fn a_lease_that_is_granted_during_a_slow_expiry_gets_its_full_time() {
     assert_eq!(lease_ttl.map(|lease| lease.remaining), Some(4));
 }
 
-/// A stopping leader chose the follower with the higher id, although that had reported a slow store.
+/// Bug: a leader that was shutting down transferred leadership to the follower with the higher ID, although that
+/// follower had reported a slow store.
 #[test]
 fn a_slow_member_is_the_second_choice_for_a_leadership_transfer() {
     for (slow, fast) in [(2, 3), (3, 2)] {
-        // Raft forgets once per election timeout which members it has heard.
+        // Raft resets its record of recently active followers once per election timeout, so try the transfer at every
+        // tick of that period.
         for ticks in 2 * ELECTION_TICKS..3 * ELECTION_TICKS {
             let mut script = Script::new(3);
             script.elect(1);
@@ -265,7 +274,7 @@ fn a_slow_member_is_the_second_choice_for_a_leadership_transfer() {
     }
 }
 
-/// Both followers campaigned in the same tick after the loss of their leader, and split the vote.
+/// Bug: after losing their leader, both followers campaigned in the same tick and split the vote.
 #[test]
 fn followers_of_a_lost_leader_campaign_one_after_the_other() {
     for (behind, winner, ticks) in [(3, 2, 2), (2, 3, 4)] {
@@ -290,7 +299,8 @@ fn followers_of_a_lost_leader_campaign_one_after_the_other() {
     }
 }
 
-/// A link came up at a member that had just voted. It campaigned before it heard the winner, and deposed it.
+/// Bug: when a peer link came up just after a member had voted, the member campaigned before it received a message from
+/// the winner, and deposed the winner.
 #[test]
 fn a_member_does_not_campaign_just_after_its_vote() {
     let mut script = Script::new(3);

@@ -1,6 +1,8 @@
-//! The process of a simulated member, from a start to a crash. The loop with its `Handle`, raft, log, apply with its
-//! turns, key space, leases with their renewal and expiry, members, users, persistence and watch hub are the real ones.
-//! The simulation takes the place of their threads. Their disk and store lose unsynced data in a crash.
+//! The server process of a simulated member, from startup until it crashes or shuts down.
+//!
+//! The process runs the production code for the consensus loop and its `Handle`, raft, the WAL, `apply`, the key space,
+//! lease renewal and expiry, members, users, persistence and the watch hub. Instead of threads, the simulation calls
+//! each of them. The WAL's disk and the store are in memory, and lose unsynced data in a crash.
 
 mod calls;
 mod runner;
@@ -47,7 +49,7 @@ pub use stages::{Applied, SnapshotInTransit};
 const CLUSTER: ClusterId = ClusterId(5);
 const SMALL_SEGMENTS: WalOptions = WalOptions { segment_bytes: 4096 };
 pub const ELECTION_TICKS: usize = 10;
-/// The times are the defaults of a server.
+/// Consensus loop options. The tick and the timeouts are the server's defaults.
 pub const LOOP_OPTIONS: LoopOptions = LoopOptions {
     tick: Duration::from_millis(100),
     election_timeout: Duration::from_secs(1),
@@ -56,26 +58,27 @@ pub const LOOP_OPTIONS: LoopOptions = LoopOptions {
     request_timeout: Duration::from_secs(7),
     skip_first_timeout: false,
 };
-/// Small limits make watchers fall behind.
+/// Watch hub limits that are small enough to make watchers fall behind.
 const LIMITS: HubLimits =
     HubLimits { queued_batches: 4, queued_sends: 3, changes_per_slice: 5, ..HubLimits::DEFAULT };
 
-/// The cluster of a starting member, as in `--initial-cluster-state`.
+/// Whether a starting member bootstraps or joins a cluster, as with `--initial-cluster-state`.
 pub enum InitialCluster<'a> {
-    /// A new cluster with these members.
+    /// Bootstrap a new cluster with these members.
     New(&'a [pb::Member]),
-    /// A cluster that exists and has added this member.
+    /// Join an existing cluster that has already added this member.
     Existing,
 }
 
-/// Why a member does not start.
+/// Why a simulated member failed to start.
 pub enum StartError {
-    /// An injected fault has stopped the machine.
+    /// An injected disk fault stopped the machine during startup.
     Stopped,
     Removed,
 }
 
-/// What the loop has passed to its links and to the reader of the log.
+/// Output of the consensus loop that the simulation collects: what the loop would pass to its peer links and to the
+/// thread that reads retained WAL segments.
 #[derive(Default)]
 struct Outgoing {
     messages: Vec<Message>,
@@ -91,7 +94,7 @@ impl Network for Links {
         if message.get_msg_type() == MessageType::MsgSnapshot {
             return self.0.lock().snapshots.push(message);
         }
-        // The test must not rely on data that the wire format drops.
+        // Round-trip the message through the wire format, so that the test cannot rely on fields that the format drops.
         self.0.lock().messages.push(from_wire(to_wire(message)).expect("the message is valid"));
     }
 }
@@ -104,18 +107,20 @@ impl Transport for Links {
     fn stopped_leading(&mut self) {}
 }
 
+/// One run of a member's server process. Dropping it discards all state that is not on `Disks`.
 pub struct Process {
     pub runner: Runner,
     pub handle: Handle,
     pub stopper: Stopper,
     pub leader: Leader,
-    /// The running pass of the expiry job.
+    /// The pass of the lease expiry job that is in progress, if there is one.
     pub expiry: Option<Call<()>>,
     outgoing: Arc<Mutex<Outgoing>>,
     committed: Receiver<Committed>,
-    /// Work that `apply` has taken, with the time at which it is due.
+    /// Work that `apply` has received from the consensus loop but not done yet, each item with the simulation time at
+    /// which it is due.
     unapplied: VecDeque<(u64, Committed)>,
-    /// Whether the thread of `apply` runs, as the system would report it. Otherwise it sleeps.
+    /// Whether the `apply` thread is running rather than sleeping, as the operating system would report it.
     pub apply_is_busy: Arc<AtomicBool>,
     applier: Applier,
     pub reader: Reader,
@@ -130,13 +135,16 @@ pub struct Process {
     importer: Importer,
     mailbox: Mailbox,
     outbox: Outbox,
+    /// Snapshots that were captured but not sent yet, by the ID of the recipient.
     captures: HashMap<u64, SnapshotSource>,
-    /// Whether a step publishes all its entries at once.
+    /// Whether entries that the consensus loop delivers together are applied and published as one batch, instead of one
+    /// by one.
     applies_in_batches: bool,
 }
 
 impl Process {
-    /// Starts a member, up to `Loop::start_by_hand`. Each start has its own seed.
+    /// Recovers a member from its disks. The caller must then start the consensus loop with `Loop::start_by_hand`.
+    /// `seed` should differ for each startup, because it seeds raft and varies the options.
     pub fn start(
         id: MemberId,
         initial_cluster: &InitialCluster,
@@ -208,22 +216,24 @@ impl Process {
         })
     }
 
-    /// The messages that the loop has sent since the last call.
+    /// Returns the raft messages that the consensus loop has sent since the last call.
     pub fn take_messages(&self) -> Vec<Message> {
         std::mem::take(&mut self.outgoing.lock().messages)
     }
 
-    /// The membership that the loop has last told its links. `members` has that of `apply`.
+    /// Returns the membership that the consensus loop last passed to its peer links. It can be ahead of the `members`
+    /// field, which `apply` updates.
     pub fn raft_membership(&self) -> Arc<Membership> {
         self.outgoing.lock().members.clone()
     }
 
-    /// Only between two turns.
+    /// Returns the raft node. Panics while a loop iteration is blocked in a slow fsync.
     pub fn node(&mut self) -> &mut Node {
         self.runner.idle().expect("no turn is running").node()
     }
 
-    /// Whether it says that it leads. A leader whose loop stalls does not.
+    /// Returns whether the member's status reports it as the leader. A leader whose consensus loop is stalled does not
+    /// report this.
     pub fn is_leader(&self) -> bool {
         self.handle.status().is_leader
     }
@@ -232,7 +242,7 @@ impl Process {
         self.applier.position()
     }
 
-    /// The hash of the whole key space.
+    /// Returns the HashKV result for the whole key space, as (hash, revision, compacted revision).
     pub fn hash(&self) -> (u32, i64, Revision) {
         let hash = self.reader.hash_kv(0).expect("no fault is injected here");
         (hash.hash, hash.revision.0, self.reader.compacted())
@@ -264,7 +274,8 @@ fn new_loop(log: RaftLog, options: &NodeOptions, outgoing: &Arc<Mutex<Outgoing>>
     let (mut consensus, parts) = Loop::new(node, loop_options, seconds, |_| links);
     let outgoing = outgoing.clone();
     consensus.read_log_with(Box::new(move |read, result| outgoing.lock().log_read = Some((read, result))));
-    // Some members keep all that others need, some a few segments, and some only what follows a snapshot.
+    // Vary how much of the WAL a member retains for lagging peers: everything that they need, a few segments, or only
+    // the entries that follow a snapshot.
     match options.seed % 7 {
         0..=2 => consensus.limit_kept_log(u64::MAX, true),
         3 => consensus.limit_kept_log(SMALL_SEGMENTS.segment_bytes, true),

@@ -1,4 +1,5 @@
-//! A cluster that a test controls step by step, for short tests of known bugs. Its network loses no message by itself.
+//! A simulated cluster that a test controls step by step, for short regression tests. Its network drops only the
+//! messages that the test filters out.
 
 use std::collections::VecDeque;
 
@@ -13,16 +14,16 @@ use crate::state::command::MemberChange;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::log::member_change::Kind as Change;
 
-/// The ids of the members begin with 1.
+/// A simulated cluster without random faults, which a test drives step by step. Member IDs start at 1.
 pub struct Script {
     members: Vec<pb::Member>,
     disks: Vec<Disks>,
     clocks: Vec<Clock>,
     processes: Vec<Option<Process>>,
     start_count: u64,
-    /// Snapshots that leaders have sent. The test delivers them.
+    /// Snapshots that leaders have sent. They arrive only if the test delivers them.
     pub snapshots: Vec<SnapshotInTransit>,
-    /// The member whose `apply` waits.
+    /// The ID of a member whose `apply` is blocked, so that its committed entries queue up.
     pub blocked_apply: Option<u64>,
 }
 
@@ -31,7 +32,7 @@ impl Script {
         Self::with_learners(size, 0)
     }
 
-    /// The learners have the last ids.
+    /// Starts a cluster with the given numbers of voters and learners. The learners get the highest IDs.
     pub fn with_learners(voters: u64, learners: u64) -> Self {
         let size = voters + learners;
         let member = |id| pb::Member { id, is_learner: id > voters, ..pb::Member::default() };
@@ -66,12 +67,12 @@ impl Script {
         self.processes[Self::index(id)] = Some(process);
     }
 
-    /// Makes a tick due at the member's next run.
+    /// Advances a member's clock by one tick. The member processes the tick when it next runs.
     pub fn tick(&mut self, id: u64) {
         self.clocks[Self::index(id)].advance(LOOP_OPTIONS.tick);
     }
 
-    /// Simulates a power cut. The store keeps its flushed data, and the log its synced data.
+    /// Simulates a power failure on a member's machine. Data that the store or the WAL has fsynced survives.
     pub fn crash(&mut self, id: u64) {
         self.processes[Self::index(id)] = None;
         self.disks[Self::index(id)].crash(7);
@@ -81,7 +82,7 @@ impl Script {
         self.processes[Self::index(id)].as_mut().expect("the member runs")
     }
 
-    /// Runs a member until it is idle. Returns its messages.
+    /// Runs a member until it is idle, and returns the raft messages that it has sent.
     pub fn run(&mut self, id: u64) -> Vec<Message> {
         let Some(process) = &mut self.processes[Self::index(id)] else { return Vec::new() };
         loop {
@@ -97,7 +98,7 @@ impl Script {
         }
     }
 
-    /// Delivers messages until none is left. Messages that `passes` refuses are lost.
+    /// Runs all members and delivers their messages until none is left. Drops the messages that `filter` rejects.
     pub fn settle(&mut self, mut filter: impl FnMut(&Message) -> bool) {
         let mut messages = VecDeque::new();
         for id in 1..=self.members.len() as u64 {
@@ -114,12 +115,12 @@ impl Script {
         }
     }
 
-    /// Ticks a member until it leads.
+    /// Ticks only member `id` until it wins an election.
     pub fn elect(&mut self, id: u64) {
         self.elect_with_filter(id, |_| true);
     }
 
-    /// Like `lead`, but only the messages that `passes` accepts arrive.
+    /// Ticks only member `id` until it wins an election, delivering only the messages that `filter` accepts.
     pub fn elect_with_filter(&mut self, id: u64, mut filter: impl FnMut(&Message) -> bool) {
         for _ in 0..20 * ELECTION_TICKS {
             if self.process(id).is_leader() {

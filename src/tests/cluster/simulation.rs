@@ -1,21 +1,23 @@
-//! A simulated cluster under a seed, with its machines, network, clients and faults. It owns the time.
+//! A seeded simulation of one cluster, with its machines, network, clients and faults. Simulated time advances in
+//! *units* of 10 ms.
 //!
 //! Checks during the run:
-//! - Each term has one leader.
-//! - All members apply the same entry with the same outcomes at each index.
-//! - A write gets a higher revision than everything that any member had applied before its request.
+//! - Each term has at most one leader.
+//! - At each index, all members apply the same entry with the same outcomes.
+//! - A write gets a higher revision than any member had applied before the write was sent.
 //! - A write is applied at most once, and never if it was refused.
-//! - A read is at least as new as everything that any member had applied before its request.
-//! - `leases`, `tokens`, `watches` and `resources` list the checks of these.
+//! - A read sees at least the highest revision that any member had applied before the read was sent.
+//! - The modules `leases`, `tokens`, `watches` and `resources` list their own checks.
 //!
-//! Checks after the end of all faults:
+//! Checks after all faults have been cleared:
 //! - The cluster accepts a write within a bounded time.
-//! - All members become equal, and have everything acknowledged.
-//! - Removed members have stopped, and no other is sick.
+//! - All members converge to the same state, which includes every acknowledged write.
+//! - Removed members have stopped, and no remaining member is unhealthy.
 //!
-//! A third of the runs then continue with lasting faults and a long idle phase (`degraded`), and repeat these checks.
+//! A third of the runs then continue with lasting faults and a long idle phase (`degraded`), and repeat the final
+//! checks.
 //!
-//! `incident` is another kind of run, with one fault and checks of its own. `reluctance` has the runs with
+//! `incident` is a different kind of run, with a single fault and its own checks. `avoid_leading` has the runs with
 //! `--avoid-leading`.
 
 mod avoid_leading;
@@ -59,48 +61,55 @@ use watches::WatchClient;
 
 pub use incident::INCIDENTS;
 
-/// Units of time per heartbeat.
+/// The heartbeat interval, in simulation time units.
 const TICK: u64 = 10;
-/// This makes a heartbeat interval of 100 ms.
+/// The length of one simulation time unit, which makes the heartbeat interval 100 ms.
 const UNIT: Duration = Duration::from_millis(10);
 const SECOND: u64 = 100;
+/// The length of the phase with random faults, in time units.
 const FAULT_PHASE_UNITS: u64 = 6000;
 const ELECTION_UNITS: u64 = TICK * ELECTION_TICKS as u64;
-/// Without faults, the cluster must have a leader and equal members within this time. Some elections may be split.
+/// The time units within which a cluster without faults must elect a leader and converge. This allows for several split
+/// votes.
 const QUIET_UNITS: u64 = 40 * ELECTION_UNITS;
-/// As with the defaults of etcd.
+/// The time units after which a client gives up on a request: 7 s, as with etcd's defaults.
 const REQUEST_TIMEOUT: u64 = 70 * TICK;
 const KEYS: usize = 6;
 
+/// A simulated machine that runs one member. All `u64` times are in simulation time units.
 struct Machine {
     id: MemberId,
     disks: Disks,
     process: Option<Process>,
-    /// For a machine added to an existing cluster: the members at that time.
+    /// The member IDs at the time when this machine was added to the cluster. `None` for an initial member.
     existing_members: Option<BTreeSet<u64>>,
     start_count: u64,
-    /// Units between its ticks. They differ by machine, as clocks drift.
+    /// The time units between two ticks of this machine. The value differs between machines to simulate clock drift.
     tick_period: u64,
     clock: Clock,
-    /// When the timer of its loop fires, on that clock.
+    /// When the consensus loop's timer next fires, on this machine's `clock`.
     wakes_at: Instant,
-    /// Until then, it neither ticks nor receives messages.
+    /// The time until which the machine is paused. A paused machine neither ticks nor receives messages.
     paused_until: u64,
-    /// When it starts again if it is stopped. A machine that was never a member has `u64::MAX`.
+    /// When the process starts if it is not running. `u64::MAX` for a new machine that has not been added to the
+    /// cluster.
     restart_at: u64,
-    /// From then on, the others find its ports closed. That is `None` while it runs, and after a power cut.
+    /// The time from which peers find this machine's ports closed. `None` while the process runs, and after a power
+    /// failure, in which the machine just falls silent.
     ports_closed_at: Option<u64>,
     local_fault: Option<LocalFault>,
     local_fault_until: u64,
-    /// The end of the flush for which its loop waits.
+    /// When the slow fsync that blocks the consensus loop finishes. `None` if the loop is not blocked.
     flush_done_at: Option<u64>,
-    /// Peers that have connected since the last start without being known members.
+    /// Peers that have connected since the last startup. This machine can respond to them even if they are not in its
+    /// membership.
     unknown_peers: BTreeSet<u64>,
-    /// It knows of its removal, and stops then.
+    /// When the process shuts down permanently. Set once the member learns that it was removed.
     stops_at: Option<u64>,
     has_stopped: bool,
-    /// The times of the next check for expired leases and of the next checkpoint.
+    /// When the lease expiry job next checks for expired leases.
     next_lease_check: u64,
+    /// When the lease expiry job next proposes a checkpoint.
     next_checkpoint: u64,
 }
 
@@ -108,36 +117,41 @@ pub struct Simulation {
     random: SmallRng,
     seed: u64,
     now: u64,
-    /// Whether faults and load have ended.
+    /// Whether random faults and client load have stopped.
     is_quiet: bool,
-    /// A good network delivers each message within a few units.
+    /// Whether the network delivers every message within a few time units, without occasional long delays.
     has_good_network: bool,
     machines: Vec<Machine>,
-    /// The ids of the members that start with `--avoid-leading`.
+    /// The IDs of the members that start with `--avoid-leading`.
     avoids_leading: BTreeSet<u64>,
     committed: CommittedLog,
     initial_members: Vec<pb::Member>,
-    /// Messages on their way, by arrival. The number separates those of the same moment.
+    /// Raft messages in transit, keyed by arrival time and a sequence number that orders simultaneous arrivals.
     messages: BTreeMap<(u64, u64), Message>,
-    /// Snapshots on their way, by arrival.
+    /// Snapshots in transit, keyed by arrival time and a sequence number.
     snapshots: BTreeMap<(u64, u64), SnapshotInTransit>,
     sent: u64,
-    /// Links that lose all messages now: from, to.
+    /// The links that currently drop all messages, as (from, to) member IDs.
     cut_links: BTreeSet<(u64, u64)>,
     loss_percent: u32,
-    /// The traffic on each link, from and to. It is only counted while a degraded cluster is idle.
+    /// The traffic on each (from, to) link. `None` outside the idle part of the degraded phase, when traffic is not
+    /// counted.
     idle_traffic: Option<BTreeMap<(u64, u64), Traffic>>,
     requests: Vec<PendingRequest>,
     puts: u64,
-    /// The values of the puts that were applied, or refused so that the server may repeat them.
+    /// The unique values of the puts that were either applied, or refused in a way that lets the server retry them. No
+    /// put may be recorded twice.
     decided_puts: BTreeSet<u64>,
+    /// The leader of each term.
     leaders: BTreeMap<u64, MemberId>,
+    /// The highest acknowledged revision of each key.
     key_revisions: [i64; KEYS],
     /// The revisions of the acknowledged puts.
     revisions: BTreeSet<i64>,
     leases: LeaseClients,
     tokens: TokenClients,
     watches: Vec<WatchClient>,
+    /// A hash of the run's events, for checking that a seed always produces the same run.
     trace: DefaultHasher,
     pub coverage: Coverage,
 }
@@ -212,7 +226,8 @@ impl Simulation {
         }
     }
 
-    /// Runs with faults and load, then without, and checks the end. Returns a hash of all events.
+    /// Runs the cluster with random faults and client load, then without them, and checks the final state. Returns a
+    /// hash of all events.
     pub fn run(&mut self) -> u64 {
         while self.now < FAULT_PHASE_UNITS {
             if self.random.random_ratio(1, 120) {
@@ -232,7 +247,8 @@ impl Simulation {
         self.clear_faults();
         let before = self.revisions.len();
         self.run_until("the cluster accepts no write without faults", QUIET_UNITS, |cluster| {
-            // Two voters need each other's disk. A late removal may have left only two.
+            // With only two voters, every commit needs both disks, so no disk may stay slow. A removal that commits
+            // late can leave only two voters.
             if cluster.committed.voters().len() <= 2 {
                 cluster.clear_local_faults();
             }
@@ -243,10 +259,12 @@ impl Simulation {
         self.finish()
     }
 
-    /// The end of every run, after its faults and load. Returns a hash of all events.
+    /// Runs the final checks after faults and load have stopped, and the degraded phase for a third of the seeds.
+    /// Returns a hash of all events.
     fn finish(&mut self) -> u64 {
         self.settle();
-        // The other choices by seed have no divisor in common with 3, so each of them gets such runs.
+        // The other choices that depend on the seed use moduli that are coprime to 3, so every cluster size and
+        // incident type gets degraded phases.
         if self.seed.is_multiple_of(3) {
             self.run_degraded();
             self.settle();
@@ -254,13 +272,14 @@ impl Simulation {
         self.trace.finish()
     }
 
-    /// Runs without faults and load until nothing changes any more, and checks the end.
+    /// Runs without faults and load until the cluster has converged and all leases have expired, and then checks the
+    /// final state.
     fn settle(&mut self) {
         self.run_until("the members do not become equal", QUIET_UNITS, |cluster| cluster.is_in_sync());
         self.run_until("leases do not expire", leases::MAX_LEASE_UNITS, |cluster| cluster.has_no_leases());
         self.run_until("removed members do not stop", QUIET_UNITS, |cluster| cluster.removed_have_stopped());
         self.run_until("the members do not become equal again", QUIET_UNITS, |cluster| cluster.is_in_sync());
-        // A grant whose client had given up may have arrived late.
+        // A lease grant whose client had given up may have been applied after the first wait for expiry.
         self.run_until("late leases do not expire", leases::MAX_LEASE_UNITS, |cluster| {
             cluster.has_no_leases() && cluster.is_in_sync()
         });
@@ -276,7 +295,7 @@ impl Simulation {
         }
     }
 
-    /// Advances the time by one unit.
+    /// Advances the simulation by one time unit.
     fn step(&mut self) {
         self.now += 1;
         for index in 0..self.machines.len() {
@@ -284,7 +303,7 @@ impl Simulation {
                 self.clear_local_fault(index);
             }
             let machine = &self.machines[index];
-            // Rounded up, so that a tick is due after exactly `period` units.
+            // Advance the machine's drifting clock. Round up, so that a tick is due after exactly `tick_period` units.
             let nanoseconds = u64::try_from(UNIT.as_nanos()).expect("the unit fits") * TICK;
             machine.clock.advance(Duration::from_nanos(nanoseconds.div_ceil(machine.tick_period)));
             if machine.process.is_none() && !machine.has_stopped && machine.restart_at <= self.now {
@@ -313,7 +332,7 @@ impl Simulation {
         self.step_watches();
     }
 
-    /// The time on a machine's own clock.
+    /// Returns the current time on the clock of machine `index`.
     fn clock(&self, index: usize) -> Instant {
         self.machines[index].clock.now()
     }

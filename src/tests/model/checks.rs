@@ -1,4 +1,4 @@
-//! Compares every kind of read with the naive model.
+//! Compares every kind of key space read with the naive model.
 
 use std::ops::ControlFlow;
 
@@ -16,13 +16,13 @@ use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::response_op::Response;
 use crate::wire::{EncodedKeyValue, KeyValue, PREFIX_BYTES, Reply};
 
-/// A snapshot that stays open while writes continue.
+/// An MVCC snapshot that stays open while writes continue, with the revisions that it must keep seeing.
 pub struct HeldSnapshot {
     snapshot: Snapshot,
     pin: Pin,
 }
 
-/// A range that is read in pieces while writes continue.
+/// A range that is read in chunks while writes continue.
 pub struct RangeStream {
     cursor: RangeCursor,
     at: i64,
@@ -39,7 +39,8 @@ fn read_error(error: &Error) -> ReadError {
     }
 }
 
-/// A compaction may make a read fail, but never change its result.
+/// Asserts that a read's result matches the naive model. A compaction may make the read fail if `may_be_compacted` is
+/// set, but must never change its result.
 fn compare<T: PartialEq + std::fmt::Debug>(
     found: Result<T, Error>,
     expected: Result<T, ReadError>,
@@ -84,7 +85,7 @@ impl HeldSnapshot {
         self.pin.resolve(requested).is_ok_and(|at| at < naive.compacted)
     }
 
-    /// One random read of each kind.
+    /// Checks each kind of read against the naive model, with random arguments.
     pub fn check(&self, naive: &NaiveModel, ops: &mut OpGenerator) {
         let requests: Vec<_> = (0..4).map(|_| ops.range(naive)).collect();
         requests.iter().for_each(|request| self.check_range(naive, request));
@@ -114,7 +115,8 @@ impl HeldSnapshot {
         });
     }
 
-    /// Reads the valid ranges in one transaction. Ranges that overlap need the same pairs.
+    /// Checks a transaction that reads all `requests` with a valid revision. This covers overlapping ranges, which need
+    /// the same key-value pairs.
     fn check_txn(&self, naive: &NaiveModel, mut requests: Vec<pb::RangeRequest>) {
         requests.retain(|request| request.revision >= 0 && self.pin.resolve(request.revision).is_ok());
         let may_be_compacted = requests.iter().any(|request| self.is_compacted(naive, request.revision));
@@ -137,10 +139,10 @@ impl HeldSnapshot {
         let found = self.snapshot.hash_kv(at);
         if let Ok(hash) = &found {
             assert_eq!(hash.compacted.0, self.pin.compacted);
-            // A negative revision has no changes, and is returned as it is.
+            // A negative revision hashes no changes, and is returned unchanged in the result.
             assert_eq!(Ok(hash.revision.0), if at < 0 { Ok(at) } else { self.pin.resolve(at) });
         }
-        // A newer compaction may have removed changes that this hash needs.
+        // A compaction after this snapshot was taken may have removed changes that the hash needs.
         let may_be_compacted = naive.compacted > self.pin.compacted;
         let (found, expected) = (found.map(|hash| hash.hash), naive.hash(self.pin, at));
         compare(found, expected, may_be_compacted, &|| format!("{:?}: hash at {at}", self.pin));
@@ -170,12 +172,13 @@ impl HeldSnapshot {
                 return;
             }
         };
-        // All changes up to `done`, in complete revisions.
+        // The read must have returned all changes through revision `done`, without splitting a revision.
         let expected =
             naive.events_in(self.pin, from, done).unwrap_or_else(|why| panic!("{why:?}, {}", context()));
         let mut found_revisions = found.iter().map(|change| (change.at.main.0, change.at.sub)).peekable();
         let is_found = |event: &&Event| {
-            // A compaction may not have removed the superseded changes of its own revision yet.
+            // A change that was superseded within the compacted revision is optional, because the compaction may or may
+            // not have removed it yet.
             let may_be_gone = event.revision <= naive.compacted && naive.is_superseded(event);
             found_revisions.next_if_eq(&event.id()).is_some() || !may_be_gone
         };
@@ -189,7 +192,7 @@ impl HeldSnapshot {
         }
     }
 
-    /// Checks the previous pair of a random change. A compaction may have removed it.
+    /// Checks the previous key-value pair of a random change. It may be missing if a compaction has removed it.
     fn check_previous(&self, naive: &NaiveModel, ops: &mut OpGenerator) {
         let visible = naive.events.iter().filter(|event| event.revision <= self.pin.revision).count();
         if visible == 0 {
@@ -206,6 +209,8 @@ impl HeldSnapshot {
         assert_eq!(found, expected, "{:?}: the previous pair of {event:?}", self.pin);
     }
 
+    /// Opens a cursor on a random range. Returns `None` if the revision is unreadable, after checking that the naive
+    /// model agrees.
     pub fn stream(&self, naive: &NaiveModel, ops: &mut OpGenerator) -> Option<RangeStream> {
         let (key, range_end) = ops.range_of_keys();
         let limit = [0, 0, 3, 50][ops.random.random_range(0..4)];
@@ -228,7 +233,8 @@ impl HeldSnapshot {
 }
 
 impl RangeStream {
-    /// Reads the next pairs. Returns `false` at the end of the range.
+    /// Reads and checks the next key-value pairs. Returns `false` at the end of the range, or if a compaction has
+    /// interrupted the read.
     pub fn read(&mut self, naive: &NaiveModel, ops: &mut OpGenerator) -> bool {
         let done = self.cursor.is_done();
         let wanted = ops.random.random_range(0..8);
@@ -261,7 +267,7 @@ impl RangeStream {
     }
 }
 
-/// The event as a watcher sees it.
+/// Converts an event of the naive model to the `Change` that the key space reports to watchers.
 fn to_change(event: &Event) -> Change {
     let at = FullRevision::new(event.revision, event.sub);
     let key = event.key.clone();

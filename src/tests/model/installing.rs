@@ -1,5 +1,6 @@
-//! Crashes while a snapshot is received and installed next to the live store. A start must show the old or the new
-//! state, as the log has decided, and never a mixture.
+//! Tests crashes while a snapshot is being received and installed next to the live store. After a restart, the member
+//! must have either the old or the new state, depending on whether the WAL continues after the snapshot, and never a
+//! mixture.
 
 use std::fs;
 use std::path::Path;
@@ -43,7 +44,7 @@ struct Member {
     write_buffer: WriteBuffer,
 }
 
-/// A member that has applied `entries` puts, with values of this length.
+/// Returns a member that has applied and stored `entries` entries, each with one put of a value of `length` bytes.
 fn member(store: Arc<dyn Store>, entries: u64, length: usize) -> Member {
     let (state, _) = ReplicatedState::recover(store.clone()).expect("the state is recovered");
     let (reader, write_buffer) = (state.keyspace.reader(), state.keyspace.write_buffer());
@@ -70,7 +71,8 @@ fn snapshot_chunks(entries: u64, length: usize) -> Vec<Bytes> {
     capture.pieces().map(|chunk| chunk.expect("the piece is read")).collect()
 }
 
-/// Waits for the lock, because the engine releases it some time after the last handle is gone.
+/// Opens a disk store, retrying while it is locked. The engine releases its lock some time after its last handle is
+/// dropped.
 fn open_store(directory: &Path, begins_after: Option<LogPosition>) -> Result<DiskStore, StoreError> {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
@@ -96,14 +98,14 @@ fn databases(directory: &Path) -> Vec<String> {
     names
 }
 
-/// A copy of the files, as a crash would leave them now.
+/// Returns a copy of the directory, which stands for the state that a crash would leave right now.
 fn crash_copy(directory: &Path) -> TempDir {
     let copy = tempfile::tempdir().expect("a temporary directory is created");
     copy_directory(directory, copy.path());
     copy
 }
 
-/// Opens the store after a crash, and checks all its data. Returns the last entry that it includes.
+/// Opens the store as a restart after a crash would, and checks its data. Returns the index of the last applied entry.
 fn recovered_entry(directory: &Path, begins_after: Option<LogPosition>) -> Result<u64, StoreError> {
     let store: Arc<dyn Store> = Arc::new(open_store(directory, begins_after)?);
     let applied = store.applied().index.0;
@@ -114,7 +116,8 @@ fn recovered_entry(directory: &Path, begins_after: Option<LogPosition>) -> Resul
     Ok(applied)
 }
 
-/// The snapshot is incomplete. A start fails if the log relies on it.
+/// Checks crash recovery while the received snapshot is incomplete: startup recovers the old state, or fails if the WAL
+/// depends on the snapshot.
 fn check_incomplete_snapshot(directory: &Path) {
     let copy = crash_copy(directory);
     assert_eq!(recovered_entry(copy.path(), None).expect("the old state is recovered"), 5);
@@ -123,7 +126,8 @@ fn check_incomplete_snapshot(directory: &Path) {
     assert!(refused.to_string().contains("begins after a received snapshot of entry 40"), "{refused}");
 }
 
-/// The snapshot is complete. The log decides which state a start recovers.
+/// Checks crash recovery once the received snapshot is complete: startup recovers the new state if the WAL continues
+/// after the snapshot, and the old state otherwise.
 fn check_complete_snapshot(directory: &Path) {
     let copy = crash_copy(directory);
     assert_eq!(recovered_entry(copy.path(), None).expect("the old state is recovered"), 5);
@@ -135,7 +139,7 @@ fn check_complete_snapshot(directory: &Path) {
 fn a_crash_during_an_install_never_mixes_states() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory is created");
     let directory = temp_dir.path();
-    // Enough data for several store batches.
+    // Make the snapshot large enough to need several store batches.
     let sent = snapshot_chunks(40, 300_000);
     assert!(sent.len() > 8);
     let store = Arc::new(open_store(directory, None).expect("the store opens"));
@@ -151,7 +155,7 @@ fn a_crash_during_an_install_never_mixes_states() {
         }
     }
     check_incomplete_snapshot(directory);
-    // A defragmentation copies the old store. A start must not confuse this copy with the received snapshot.
+    // Defragmentation creates a copy of the old store. Startup must not mistake that copy for the received snapshot.
     while store.defragment(1 << 20).expect("the defragmentation continues") {}
     check_incomplete_snapshot(directory);
     let received = incoming.finish().expect("the data is complete");
@@ -166,14 +170,15 @@ fn a_crash_during_an_install_never_mixes_states() {
         let copy = crash_copy(directory);
         assert_eq!(recovered_entry(copy.path(), begins_after).expect("the new state is recovered"), 40);
     }
-    // A crash after the change of `CURRENT` and before the removal of the old store. Then one just before the change.
+    // Simulate a crash after `CURRENT` was replaced but before the old store was removed, and then a crash just before
+    // `CURRENT` was replaced.
     let copy = crash_copy(before_activation.path());
     fs::copy(directory.join("CURRENT"), copy.path().join("CURRENT")).expect("the file is copied");
     assert_eq!(recovered_entry(copy.path(), Some(position(40))).expect("the new state is recovered"), 40);
     let copy = crash_copy(before_activation.path());
     fs::copy(directory.join("CURRENT"), copy.path().join("CURRENT.new")).expect("the file is copied");
     assert_eq!(recovered_entry(copy.path(), Some(position(40))).expect("the new state is recovered"), 40);
-    // The next snapshot can be received. A dropped one leaves no files.
+    // After the install, another snapshot can be received. Dropping it, whether partial or complete, leaves no files.
     drop(importer.begin().expect("the importer is free"));
     assert_eq!(databases(directory), ["db-4294967296"]);
     let mut next = importer.begin().expect("the importer is free");
@@ -184,7 +189,7 @@ fn a_crash_during_an_install_never_mixes_states() {
     assert_eq!(databases(directory), ["db-4294967296"]);
 }
 
-/// The log begins before the entries in the store, so it does not rely on the snapshot.
+/// The WAL starts before the store's last applied entry, so it does not depend on the received snapshot.
 #[test]
 fn an_unused_snapshot_is_removed_at_startup() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory is created");
@@ -216,7 +221,7 @@ fn a_snapshot_without_disk_space_is_refused_early() {
     assert_eq!(databases(temp_dir.path()), ["db-1"]);
 }
 
-/// Batches after an install go to the new store. The old store gets no further writes.
+/// After a snapshot is installed, batches go to the new store, and the old store receives no further writes.
 #[test]
 fn batches_after_an_install_reach_the_new_store() {
     let old = Arc::new(MemoryStore::new());
@@ -252,8 +257,8 @@ fn batches_after_an_install_reach_the_new_store() {
     importer.begin().expect("the next snapshot can be received");
 }
 
-/// Prevents this bug: a stop dropped the batch that waited for space, and wrote the next one. A start then skipped the
-/// first.
+/// Guards against this bug: a shutdown dropped the batch that was waiting for free space, but wrote the next batch. The
+/// next startup then skipped the entries of the dropped batch.
 #[test]
 fn shutdown_on_a_full_disk_skips_no_batch() {
     let store = Arc::new(MemoryStore::new());
@@ -274,6 +279,7 @@ fn shutdown_on_a_full_disk_skips_no_batch() {
         put(7);
         mailbox.close();
     });
-    // After a long pause of this thread, both batches may have been written: two failures, two writes and two flushes.
+    // If this thread was descheduled for long, both batches may have been written, which takes six store calls: two
+    // failures, two writes and two flushes.
     assert!(store.applied().index < LogIndex(7) || store.calls() - calls >= 6, "batch 6 was skipped");
 }

@@ -1,5 +1,5 @@
-//! Known bugs, each as a short script. Numbers are issues and releases of etcd. Random tests cover these cases, too,
-//! but the scripts explain them.
+//! Short regression tests for known bugs in etcd and Decklog. The randomized tests also cover these cases, but these
+//! tests document them.
 
 use bytes::Bytes;
 
@@ -28,7 +28,7 @@ fn apply(member: &mut TestMember, command: Kind) -> Outcome {
     member.apply(vec![command]).remove(0).expect("the command is accepted")
 }
 
-/// Revision, key and whether it was put, for each change from a revision on.
+/// Returns (revision, key, whether it is a put) for each change from revision `from` onwards.
 fn changes(member: &TestMember, from: i64) -> Vec<(i64, Bytes, bool)> {
     let mut changes = Vec::new();
     let visit = &mut |change: crate::state::mvcc::Change| {
@@ -40,7 +40,8 @@ fn changes(member: &TestMember, from: i64) -> Vec<(i64, Bytes, bool)> {
     changes
 }
 
-/// 13766: data and applied index were written separately. After a crash between them, half an entry was applied again.
+/// etcd issue 13766: the data and the applied index were written separately. After a crash between the two writes, half
+/// an entry was applied again.
 #[test]
 fn the_applied_index_is_stored_with_its_data() {
     let store = crate::storage::MemoryStore::new();
@@ -73,7 +74,7 @@ fn the_applied_index_is_stored_with_its_data() {
     }
 }
 
-/// A restart can replay entries that the state already includes. They must have no effect.
+/// A restart can replay entries that the stored state already includes. Replaying them must have no effect.
 #[test]
 fn a_replayed_entry_is_not_applied_again() {
     let mut member = TestMember::new(StoreLocation::memory());
@@ -86,8 +87,8 @@ fn a_replayed_entry_is_not_applied_again() {
     assert_eq!(member.reader().revision(), Revision(3));
 }
 
-/// 14685: the end of a defragmentation committed data without the applied index. The member restarts halfway, and again
-/// after the end.
+/// etcd issue 14685: the end of a defragmentation committed data without the applied index. The test restarts the
+/// member in the middle of a defragmentation, and again after one has finished.
 #[test]
 fn an_interrupted_defragmentation_keeps_the_applied_index() {
     let mut member = TestMember::new(StoreLocation::disk());
@@ -108,7 +109,7 @@ fn an_interrupted_defragmentation_keeps_the_applied_index() {
     assert_eq!((member.restart(), member.reader().revision()), (401, Revision(402)));
 }
 
-/// 17780: a compaction removed every key. After a crash during this compaction, the revision was lower.
+/// etcd issue 17780: after a crash during a compaction that removed every key, the revision was lower than before.
 #[test]
 fn an_interrupted_compaction_never_lowers_the_revision() {
     for slices in 0..8 {
@@ -135,7 +136,8 @@ fn an_interrupted_compaction_never_lowers_the_revision() {
     }
 }
 
-/// 18089 and 19179: a watch that began at the compacted revision missed a deletion at exactly this revision.
+/// etcd issues 18089 and 19179: a watch that started at the compacted revision missed a deletion at exactly that
+/// revision.
 #[test]
 fn a_deletion_at_the_compacted_revision_stays_readable() {
     let mut member = TestMember::new(StoreLocation::memory());
@@ -152,8 +154,8 @@ fn a_deletion_at_the_compacted_revision_stays_readable() {
     assert!(member.reader().snapshot().hash_kv(3).is_err());
 }
 
-/// 18667: a transaction that read a compacted revision failed only on some members. It depended on the progress of
-/// their compactions.
+/// etcd issue 18667: a transaction that read a compacted revision failed on only some members, depending on how far
+/// their compactions had progressed.
 #[test]
 fn a_transaction_on_a_compacted_revision_always_fails() {
     let read_old = || {
@@ -180,7 +182,7 @@ fn a_transaction_on_a_compacted_revision_always_fails() {
     assert_eq!(member.reader().revision(), Revision(4), "a refused transaction has written");
 }
 
-/// 3.5.23: a lease was renewed after it was revoked.
+/// Bug listed in etcd release 3.5.23: a lease was renewed after it was revoked.
 #[test]
 fn a_revoked_lease_is_not_renewed() {
     let mut member = TestMember::new(StoreLocation::memory());
@@ -192,7 +194,8 @@ fn a_revoked_lease_is_not_renewed() {
     assert!(member.leases().list(now).is_empty());
 }
 
-/// 15247: an old leader did not know about its successor, and revoked leases that the new leader had renewed.
+/// etcd issue 15247: a former leader that did not know about its successor revoked leases that the new leader had
+/// renewed.
 #[test]
 fn the_leader_of_another_term_cannot_revoke_leases() {
     let mut member = TestMember::new(StoreLocation::memory());
@@ -205,7 +208,7 @@ fn the_leader_of_another_term_cannot_revoke_leases() {
     assert!(!member.leases().exists(LeaseId(7)));
 }
 
-/// 9496: with each new leader and each restart, a lease got its full TTL again.
+/// etcd issue 9496: each leader change and each restart reset a lease to its full TTL.
 #[test]
 fn a_checkpoint_survives_a_restart() {
     let mut member = TestMember::new(StoreLocation::disk());
@@ -219,7 +222,7 @@ fn a_checkpoint_survives_a_restart() {
     assert_eq!(found.map(|found| (found.remaining, found.granted)), Some((30, 1000)));
 }
 
-/// A bug of Decklog: a range of one key, read in pieces, returned the key again after its end.
+/// Decklog bug: a single-key range that was read in chunks returned the key again after the end of the range.
 #[test]
 fn a_range_of_one_key_returns_it_once() {
     let mut member = TestMember::new(StoreLocation::memory());
@@ -232,7 +235,7 @@ fn a_range_of_one_key_returns_it_once() {
     assert_eq!(cursor.next(9, usize::MAX).expect("the pairs are read").len(), 0);
 }
 
-/// A bug of Decklog: a concurrent compaction led to a checksum that matches no content.
+/// Decklog bug: a concurrent compaction made HashKV return a checksum that matched no actual state.
 #[test]
 fn a_compaction_does_not_falsify_a_checksum() {
     let mut member = TestMember::new(StoreLocation::memory());
@@ -248,7 +251,8 @@ fn a_compaction_does_not_falsify_a_checksum() {
     assert_eq!(member.reader().hash_kv(0).expect("the revision is hashed").compacted, Revision(4));
 }
 
-/// `apply` read all ranges of a transaction that writes. A large answer then ended every member, at every start.
+/// Decklog bug: `apply` read all ranges of a writing transaction. A large response then crashed every member, and did
+/// so again at every restart.
 #[tokio::test]
 async fn unread_ranges_of_a_transaction_survive_a_compaction() {
     let mut member = TestMember::new(StoreLocation::memory());

@@ -1,6 +1,6 @@
-//! Random programs on the leases, compared with a naive model. The tests set the clock, and act as `apply`, the lease
-//! service and the expiry job. A crash can lose the end of the log. Even with restarts and checkpoints, a lease must
-//! not expire before the time that its client was promised.
+//! Runs random operation sequences against the lease table, and compares it with a naive model. The test controls the
+//! clock, and plays the roles of `apply`, the lease service and the expiry job. A crash can lose the tail of the raft
+//! log. Even with restarts and checkpoints, a lease must not expire before the time promised to its client.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -31,7 +31,7 @@ fn leases_match_the_model_and_never_expire_early() {
     assert!(scale() < 1.0 || required.iter().all(|count| *count > 0), "{counts:?}");
 }
 
-/// Counts of tested cases. A count of 0 means that the runs have missed a case.
+/// How often each case occurred. A count of 0 means that the runs did not cover that case.
 #[derive(Debug, Default)]
 struct RunCounts {
     expired: u64,
@@ -52,16 +52,16 @@ impl RunCounts {
 #[derive(Clone, Debug, Default)]
 struct NaiveLease {
     ttl: i64,
-    /// Remaining seconds at the last checkpoint; 0 for no checkpoint.
+    /// The remaining seconds at the last checkpoint, or 0 if the lease has no checkpoint.
     remaining: i64,
     keys: BTreeSet<Bytes>,
-    /// The deadline; `None` until a call starts it.
+    /// When the lease expires. `None` until the first call that passes the current time starts the TTL.
     deadline: Option<Instant>,
     /// The latest deadline that a client was promised.
     promised: Option<Instant>,
 }
 
-/// An entry of the log. The log contains only entries that are not applied yet.
+/// A raft log entry that has been proposed but not applied yet.
 #[derive(Clone, Debug)]
 enum Entry {
     Grant {
@@ -70,10 +70,12 @@ enum Entry {
     },
     Revoke(i64),
     Checkpoint(Vec<(i64, i64)>),
-    /// Clears the checkpoint of a renewed lease. The client gets its response afterwards.
+    /// Clears the checkpoint of a renewed lease. The client gets the renewal's response only after this entry is
+    /// applied.
     ClearCheckpoint {
         id: i64,
-        /// `None` once the lease is revoked. A new lease with its id does not inherit the promise.
+        /// The deadline that the renewal promises. `None` once the lease is revoked, because a new lease with the same
+        /// ID does not inherit the promise.
         promised: Option<Instant>,
     },
     Attach {
@@ -109,7 +111,8 @@ impl NaiveLease {
         self.deadline.expect("the deadline has started")
     }
 
-    /// The remaining seconds, rounded down, plus one. `None` if the last checkpoint does not exceed them.
+    /// Returns the TTL that a checkpoint would record: the remaining seconds, rounded down, plus one. Returns `None`
+    /// unless that is less than the last checkpoint, or than the full TTL if there is no checkpoint.
     fn seconds_to_checkpoint(&self, now: Instant) -> Option<i64> {
         let left = i64::try_from(self.deadline().saturating_duration_since(now).as_secs())
             .expect("the number is small")
@@ -167,7 +170,8 @@ impl Run {
         self.random.random_range(1..=LEASES)
     }
 
-    /// Advances by a random time, or to the next deadline, or to a nanosecond before or after it.
+    /// Advances the clock by a random time, or to the next lease deadline, or to a nanosecond before or after that
+    /// deadline.
     fn advance_clock(&mut self) {
         let deadline = self
             .naive
@@ -195,7 +199,7 @@ impl Run {
         }
     }
 
-    /// Applies the oldest entry of the log.
+    /// Applies the oldest pending entry to both the lease table and the naive model, and compares the results.
     fn apply(&mut self) {
         let Some(entry) = self.log.pop_front() else {
             return;
@@ -207,7 +211,8 @@ impl Run {
                 assert_eq!(self.leases.grant(LeaseId(id), ttl), expected);
                 if expected.is_ok() {
                     self.naive.insert(id, NaiveLease { ttl, ..NaiveLease::default() });
-                    // The lease service starts the time of a new lease when it responds.
+                    // The lease service starts a new lease's TTL when it responds to the grant, which acts like a
+                    // renewal.
                     self.renew(id);
                 }
             }
@@ -261,7 +266,8 @@ impl Run {
         self.naive.values_mut().for_each(|lease| lease.start(self.now));
     }
 
-    /// Renews as the lease service does. If the lease has a checkpoint, the response waits until it is cleared.
+    /// Renews a lease as the lease service does. If the lease has a checkpoint, the client gets its response only after
+    /// an entry has cleared the checkpoint.
     fn renew(&mut self, id: i64) {
         self.start_all();
         let found = self.leases.renew(LeaseId(id), self.now);
@@ -282,7 +288,7 @@ impl Run {
         }
     }
 
-    /// Revokes expired leases through the log, as the expiry job does.
+    /// Proposes the revocation of expired leases, as the expiry job does, and checks that none expires early.
     fn expire(&mut self) {
         self.start_all();
         let mut due: Vec<_> = self.by_deadline();
@@ -354,7 +360,8 @@ impl Run {
         assert_eq!(self.leases.counts(), (self.naive.len(), keys));
     }
 
-    /// Crashes and recovers. Some entries of the log are applied first, and the others are lost.
+    /// Simulates a crash and a recovery. A random prefix of the pending entries is applied first, and the remaining
+    /// entries are lost.
     fn crash(&mut self) {
         for _ in 0..self.random.random_range(0..=self.log.len()) {
             self.apply();

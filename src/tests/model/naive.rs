@@ -1,5 +1,5 @@
-//! A naive model of the state machine. It keeps a whole map for each revision, and follows the rules of etcd's API. It
-//! is slow, has no index, and shares only the messages with the real state machine.
+//! A naive reference model of the state machine. It keeps a complete map of the keys for each revision, and follows the
+//! rules of etcd's API. It is slow, has no index, and shares only the message types with the real state machine.
 
 mod hash;
 mod reads;
@@ -16,7 +16,7 @@ use crate::wire::{EncodedKeyValue, KeyValue};
 
 pub use reads::{Pin, ReadError};
 
-/// A pair without its key.
+/// The value and metadata of a key: a key-value pair without the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     pub value: Bytes,
@@ -28,7 +28,8 @@ pub struct Row {
 
 pub type Map = BTreeMap<Bytes, Row>;
 
-/// One change to one key. `previous` is the pair before this revision, unless the change creates the key.
+/// One change to one key. `row` is `None` for a deletion. `previous` is the key's row before this revision, or `None`
+/// if the change creates the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     pub revision: i64,
@@ -46,11 +47,11 @@ pub struct Grant {
 
 #[derive(Clone)]
 pub struct NaiveModel {
-    /// The content at each revision. Revisions 0 and 1 are empty.
+    /// All keys at each revision, indexed by revision. Revisions 0 and 1 are empty.
     pub maps: Vec<Arc<Map>>,
     pub events: Vec<Event>,
     pub compacted: i64,
-    /// The previous and the new compacted revision, for each compaction.
+    /// The compacted revision before and after each compaction.
     pub compactions: Vec<[i64; 2]>,
     pub leases: BTreeMap<i64, Grant>,
     alarms: BTreeSet<(u64, i32)>,
@@ -58,7 +59,7 @@ pub struct NaiveModel {
 
 pub type ApplyResult = Result<Outcome, Rejection>;
 
-/// Whether a request for `from` and `range_end` includes `key`.
+/// Returns whether `key` is in the range that a request specifies with `from` and `range_end`.
 pub fn in_range(key: &Bytes, from: &Bytes, range_end: &Bytes) -> bool {
     match range_end.as_ref() {
         [] => key == from,
@@ -87,7 +88,7 @@ fn header(revision: i64) -> Option<pb::ResponseHeader> {
 struct PendingRevision {
     main: i64,
     map: Map,
-    /// The map before the command.
+    /// All keys as they were before the command.
     before: Map,
     events: Vec<Event>,
 }
@@ -167,7 +168,7 @@ impl NaiveModel {
         &self.maps[usize::try_from(revision).expect("a readable revision is not negative")]
     }
 
-    /// The active alarms, by member and type.
+    /// Returns the active alarms as (member ID, alarm type).
     pub fn alarms(&self) -> Vec<(u64, i32)> {
         self.alarms.iter().copied().collect()
     }
@@ -244,7 +245,8 @@ impl NaiveModel {
         Ok(())
     }
 
-    /// Whether the same revision changed the key again. A compaction at this revision keeps only the last change.
+    /// Returns whether the key of `event` was changed again within the same revision. A compaction at that revision
+    /// keeps only the last change.
     pub fn is_superseded(&self, event: &Event) -> bool {
         let mut later = self.events.iter().filter(|other| other.id() > event.id());
         later.any(|other| other.revision == event.revision && other.key == event.key)
@@ -277,7 +279,7 @@ impl NaiveModel {
         Ok(pb::LeaseGrantResponse { header, id: request.id, ttl: request.ttl, error: String::new() })
     }
 
-    /// Deletes the keys of the lease in order, all at one revision.
+    /// Revokes a lease, and deletes its keys in key order, all in one revision.
     fn revoke(&mut self, id: i64) -> Result<pb::LeaseRevokeResponse, Rejection> {
         self.leases.remove(&id).ok_or(Rejection::LeaseNotFound)?;
         let keys = self.keys_of(id);

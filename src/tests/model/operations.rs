@@ -1,4 +1,5 @@
-//! Random programs: commands and reads. They share a few keys, so that they often affect each other.
+//! Generates random sequences of commands and reads. They use a small set of keys, so that they often affect each
+//! other.
 
 use std::collections::BTreeSet;
 
@@ -14,22 +15,23 @@ use crate::wire::etcdserverpb::request_op::Request;
 
 const LEASES: i64 = 5;
 
+/// A seeded generator of random commands and read requests.
 pub struct OpGenerator {
     pub random: SmallRng,
     keys: Vec<Bytes>,
-    /// Whether some values are large. A store keeps them in pieces.
+    /// Whether some values are large (20 to 120 kB), to cover the store's separate handling of large key-value pairs.
     large_values: bool,
 }
 
-/// The earlier changes on one path through a transaction. A key may not be put twice, or put and deleted. The check in
-/// etcd overlooks deletions of all keys from one on.
+/// The earlier changes on one path through a transaction. They are tracked because a transaction must not put a key
+/// twice, or both put and delete it. etcd's check overlooks open-ended deletions (all keys from a given key onwards).
 #[derive(Clone, Default)]
 struct PathChanges {
     puts: BTreeSet<Bytes>,
     deleted: Vec<(Bytes, Bytes)>,
 }
 
-/// The end of the range of every key with a prefix.
+/// Returns the `range_end` that selects all keys with `prefix`.
 fn prefix_end(prefix: &[u8]) -> Bytes {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -55,7 +57,7 @@ impl OpGenerator {
         let mut keys = short_keys.to_vec();
         keys.extend([&[0xff][..], &[0xff, 0xff], &[0xfe, 0xff]].map(Bytes::from_static));
         if random.random_ratio(1, 3) {
-            // Enough for an index with several leaves.
+            // Add enough keys for the index's B-tree to have several leaves.
             keys.extend((0..400).map(|number| Bytes::from(format!("key{number}"))));
         }
         Self { random, keys, large_values }
@@ -65,7 +67,8 @@ impl OpGenerator {
         self.keys[self.random.random_range(0..self.keys.len())].clone()
     }
 
-    /// The key and range end for one key, a span, a prefix, all keys from one on, or all keys.
+    /// Returns a random key and range end that select one key, an interval, a prefix, all keys from a key onwards, or
+    /// all keys.
     pub fn range_of_keys(&mut self) -> (Bytes, Bytes) {
         let key = self.key();
         let end = match self.random.random_range(0..6) {
@@ -85,7 +88,7 @@ impl OpGenerator {
             4..=30 => self.random.random_range(1..4),
             _ => self.random.random_range(4..600),
         };
-        // Only three different bytes, so that values are often equal.
+        // Fill the value with one of only three bytes, so that values are often equal.
         vec![b'v' + self.random.random_range(0..3); length].into()
     }
 
@@ -93,7 +96,7 @@ impl OpGenerator {
         if self.random.random_ratio(1, 3) { self.random.random_range(1..=LEASES) } else { 0 }
     }
 
-    /// A current, past, compacted, future or negative revision.
+    /// Returns a random revision to read at, which may be current, past, compacted, future or negative.
     pub fn revision(&mut self, naive: &NaiveModel) -> i64 {
         match self.random.random_range(0..10) {
             0..=3 => 0,
@@ -144,7 +147,7 @@ impl OpGenerator {
     }
 
     fn delete(&mut self) -> pb::DeleteRangeRequest {
-        // Mostly one key, because large ranges would leave too few keys.
+        // Usually delete a single key, because frequent range deletions would leave too few keys.
         let (key, range_end) =
             if self.random.random_ratio(3, 4) { (self.key(), Bytes::new()) } else { self.range_of_keys() };
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.random.random() }
@@ -172,7 +175,7 @@ impl OpGenerator {
         };
         let results =
             [CompareResult::Equal, CompareResult::Greater, CompareResult::Less, CompareResult::NotEqual];
-        // A missing value counts as 0, and so does the value of another target.
+        // Sometimes omit the compare's operand, or supply the operand of another target. Both count as 0.
         let target_union = match self.random.random_range(0..10) {
             0 => None,
             1 => Some(TargetUnion::ModRevision(small)),
@@ -222,7 +225,7 @@ impl OpGenerator {
 
     fn txn(&mut self, naive: &NaiveModel, depth: usize, changed: &mut PathChanges) -> pb::TxnRequest {
         let compare = (0..self.random.random_range(0..3)).map(|_| self.compare(naive)).collect();
-        // Only one branch runs, but operations after the transaction must not conflict with either.
+        // Only one branch runs, but operations after this transaction must not conflict with either branch.
         let (mut after_success, mut after_failure) = (changed.clone(), changed.clone());
         let success = self.branch(naive, depth, &mut after_success);
         let failure = self.branch(naive, depth, &mut after_failure);
@@ -261,7 +264,7 @@ impl OpGenerator {
                 Kind::LeaseCheckpoint(pb::LeaseCheckpointRequest { checkpoints })
             }
             _ => {
-                // Mostly disarmed, because an active alarm forbids writes.
+                // Usually deactivate an alarm (action 2), because an active alarm rejects writes.
                 let action = [0, 1, 2, 2, 2, 2][self.random.random_range(0..6)];
                 let alarm = self.random.random_range(0..3);
                 Kind::Alarm(pb::AlarmRequest { action, member_id: self.random.random_range(1..3), alarm })

@@ -1,12 +1,13 @@
-//! Crash tests of a single member, in one thread and under a seed. Raft, log, apply, key space, leases, store and
-//! watch hub are the real ones. Any call of the disk or the store can fail, and a crash loses or tears unsynced data.
+//! Seeded, single-threaded crash tests of one member. They run the production code for raft, the WAL, `apply`, the key
+//! space, leases, persistence and the watch hub. Any call to the in-memory disk or store can fail, and a crash loses or
+//! tears unsynced data.
 //!
 //! Checks after every crash:
-//! - The state equals the naive model after an exact prefix of the proposals, with everything acknowledged.
-//! - No lease ends before the time promised to its client.
-//! - Watchers continue without a gap or a repeat, and have seen no event that was lost.
+//! - The state equals the naive model after an exact prefix of the proposals, which includes every acknowledged one.
+//! - No lease expires before the time promised to its client.
+//! - Watchers resume without gaps or duplicates, and have not seen any event that the crash lost.
 //!
-//! `tests::cluster` also runs single members, but with a few kinds of commands, and with no failing store.
+//! `tests::cluster` also simulates single members, but with fewer kinds of commands, and without store failures.
 
 mod known_bugs;
 mod member;
@@ -20,10 +21,11 @@ use crate::tests::seeds::{cases, seed, seeds};
 use simulation::{PlannedFault, Simulation};
 
 const RUNS: u64 = 100;
-/// From this number on, the runs cover every event that the simulation knows.
+/// With at least this many runs, `RARE_EVENTS` must also occur.
 const MANY_RUNS: u64 = 300;
 const STARTS: usize = 6;
-/// What must happen in the runs of the gate. With `RARE_EVENTS`, that is a fault in every kind of call that writes.
+/// The events that must occur in `RUNS` runs. Together with `RARE_EVENTS`, they include a fault in every kind of disk
+/// or store call that writes.
 const EVENTS: &[&str] = &[
     "unanswered kept",
     "unanswered lost",
@@ -70,7 +72,8 @@ fn a_member_that_crashes_keeps_its_promises() {
     }
 }
 
-/// The machine stops at each call of its second run in turn. In the third run it stops at a random call.
+/// Crashes the machine at each WAL and store call of the member's second run, one call per simulation. The third run
+/// then gets a random fault.
 #[test]
 fn promises_survive_a_crash_at_any_call() {
     let seed = seed();
@@ -84,7 +87,7 @@ fn promises_survive_a_crash_at_any_call() {
     let mut coverage = Coverage::default();
     let in_wal = (0..wal).map(|call| PlannedFault::WalAtStartup(call, Fault::Stop));
     let all = in_wal.chain((0..store).map(|call| PlannedFault::Store(call, Fault::Stop)));
-    // Below scale 1, only a sample of the calls is tried.
+    // If `DECKLOG_SCALE` is below 1, try only a sample of the calls.
     for planned in all.step_by((wal + store).div_ceil(cases(wal + store)).max(1) as usize) {
         let mut simulation = Simulation::new(seed);
         simulation.run_member(PlannedFault::None);

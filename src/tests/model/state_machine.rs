@@ -1,5 +1,6 @@
-//! Random programs on the state machine, with both stores. Restarts, compactions and snapshots happen in between. Every
-//! result and every read must match the naive model.
+//! Runs random operation sequences against the state machine, on both the memory store and the disk store. Restarts,
+//! compactions and snapshot transfers happen between the operations. Every result and every read must match the naive
+//! model.
 
 use std::time::Instant;
 
@@ -46,16 +47,18 @@ struct Run {
     member: TestMember,
     naive: NaiveModel,
     ops: OpGenerator,
-    /// The revisions that readers see.
+    /// The current and the compacted revision as of the last publish, which is what readers see.
     published: Pin,
     snapshots: Vec<HeldSnapshot>,
     streams: Vec<RangeStream>,
-    /// The revisions after each number of entries, to check a restart.
+    /// The expected current and compacted revision after each number of entries, for checking a restart or an installed
+    /// snapshot.
     pins: Vec<Pin>,
     /// The snapshot that another member is receiving.
     transfer: Option<Transfer>,
     transferred: u64,
-    /// The newest compaction that a restart interrupted. Hashes up to this revision may be lost.
+    /// The revision of the latest compaction that a restart interrupted. Compaction hashes up to this revision may be
+    /// lost.
     interrupted: i64,
 }
 
@@ -111,7 +114,8 @@ impl Run {
         self.transferred
     }
 
-    /// Transfers a part of a snapshot to another member. At the end, that member replaces this one.
+    /// Starts or continues a snapshot transfer to another member. When the transfer completes, the receiver becomes the
+    /// member under test.
     fn transfer(&mut self) {
         let Some(mut transfer) = self.transfer.take() else {
             self.publish();
@@ -129,7 +133,7 @@ impl Run {
         self.member = follower;
         self.check_revisions_after(entries);
         if let Some((held, pin)) = pinned {
-            // A snapshot pinned before the install still reads the old state from the old store.
+            // An MVCC snapshot that was opened before the install must still read the old state from the old store.
             for revision in pin.compacted.max(1)..=pin.revision {
                 held.check_range(&self.naive, &all_keys_at(revision));
             }
@@ -140,7 +144,7 @@ impl Run {
         self.transferred += 1;
     }
 
-    /// Checks every revision that is readable after the first `entries`.
+    /// Checks every readable revision of a member that has applied exactly `entries` entries.
     fn check_revisions_after(&self, entries: usize) {
         let pin = self.pins[entries];
         let reader = self.member.reader();
@@ -187,13 +191,14 @@ impl Run {
             self.streams.extend(newest.stream(&self.naive, &mut self.ops));
         }
         self.streams.retain_mut(|stream| stream.read(&self.naive, &mut self.ops));
-        // Rarely, so that compactions must complete most hashes without a request.
+        // Request the compaction hashes only rarely, so that most compactions must finish their hash without being
+        // prompted by a request.
         if self.ops.random.random_ratio(1, 8) {
             self.check_compaction_hashes();
         }
     }
 
-    /// The hashes of the newest compactions must not change while the compactions remove data.
+    /// Checks the hashes of the latest compactions, which must not change while the compactions remove data.
     fn check_compaction_hashes(&self) {
         for [compacted, revision] in self.naive.compactions.iter().rev().take(KEPT_HASHES).copied() {
             if revision > self.interrupted
@@ -205,7 +210,7 @@ impl Run {
         }
     }
 
-    /// Checks each readable revision with a full and a random range. Also checks hashes, leases and alarms.
+    /// Checks each readable revision with a full range read and a random one. Also checks hashes, leases and alarms.
     fn check_everything(&mut self) {
         let now = HeldSnapshot::new(self.member.reader(), &self.naive);
         let readable = self.naive.compacted.max(1)..=self.naive.revision();
@@ -228,7 +233,8 @@ impl Run {
         self.check_leases();
     }
 
-    /// After a finished compaction, the store has exactly the retained changes.
+    /// Checks that the store has exactly the changes that compaction must retain. Call this after the compaction has
+    /// finished.
     fn check_stored_changes(&mut self) {
         let compacted = self.naive.compacted;
         let retained = self.naive.retained_changes(compacted);
@@ -249,7 +255,8 @@ impl Run {
         }
     }
 
-    /// The store has the state after some entry. The replay of the later entries must restore the latest state.
+    /// Restarts the member, checks that the store holds the exact state after some entry, and then replays the later
+    /// entries to restore the latest state.
     fn restart(&mut self) {
         self.snapshots.clear();
         self.streams.clear();

@@ -1,4 +1,5 @@
-//! Partial compactions leave dropped changes on disk. These must never become visible, and a sweep must remove them all.
+//! Tests partial compactions, which leave some dropped changes (*leftovers*) on disk. Leftovers must never become
+//! visible, and a *sweep*, which is a full compaction, must remove them all.
 
 use std::collections::HashMap;
 
@@ -35,7 +36,8 @@ fn request_compaction(member: &mut TestMember, physical: bool) {
     write(member, [Kind::Compact(pb::CompactionRequest { revision, physical })]);
 }
 
-/// Finishes all due work, and returns the number of dropped changes that are still in the store.
+/// Finishes all pending writes and compactions, and returns the number of compacted changes that are still in the
+/// store.
 fn leftovers(member: &mut TestMember) -> u64 {
     member.settle();
     member.start_due_sweep();
@@ -43,7 +45,8 @@ fn leftovers(member: &mut TestMember) -> u64 {
     member.stored_revisions().len() as u64 - member.reader().snapshot().count_changes()
 }
 
-/// A member whose store has one overwritten value in each of five blocks.
+/// Returns a member whose store has five leftovers from a partial compaction: one overwritten value in each of five
+/// blocks.
 fn with_leftovers(quota_bytes: Option<u64>) -> TestMember {
     let mut member = TestMember::new(StoreLocation::disk());
     member.allow_partial_compactions(quota_bytes);
@@ -89,7 +92,8 @@ fn a_restart_sweeps() {
     assert_eq!(leftovers(&mut member), 0);
 }
 
-/// The store keeps the first version of the key, but not the second, which is the true predecessor of the third.
+/// The partial compaction leaves the key's first version in the store, but removes the second. The first version must
+/// not be reported as the previous value of the third.
 #[test]
 fn a_leftover_is_not_the_previous_value_after_a_restart() {
     let mut member = with_leftovers(None);
@@ -107,11 +111,12 @@ fn restart(member: &mut TestMember) {
     member.replay(applied);
 }
 
-/// A history of writes, compactions and restarts. After each slice, it checks the state that a crash would recover.
+/// A random history of writes, compactions and restarts. After each compaction step, it checks the state that a crash
+/// would recover.
 struct History {
     member: TestMember,
     random: SmallRng,
-    /// The number of keys and their hash after each log entry.
+    /// The expected number of keys and their hash, by raft index.
     states: HashMap<u64, (u64, HashKv)>,
 }
 
@@ -120,7 +125,8 @@ fn state_of(reader: &Reader) -> (u64, HashKv) {
 }
 
 impl History {
-    /// Most changes affect a few keys, so that a key is overwritten and deleted in different rounds.
+    /// Returns a random put or deletion. Most changes affect the same few keys, so that a key is overwritten and
+    /// deleted in different rounds.
     fn change(&mut self) -> Kind {
         let key = self.random.random_range(0..10) * (KEYS / 10);
         match self.random.random_range(0..8) {
@@ -134,7 +140,8 @@ impl History {
     fn round(&mut self) {
         let changes: Vec<_> = (0..self.random.random_range(1..6)).map(|_| self.change()).collect();
         write(&mut self.member, changes.into_iter().chain([put(KEYS, 10)]));
-        // The last put keeps the compaction below the current revision, so `state_of` always reads the whole store.
+        // The put after the compaction keeps the compacted revision below the current one, so that `state_of` always
+        // hashes the whole store.
         let revision = self.member.reader().revision().0;
         let compaction = pb::CompactionRequest { revision, physical: self.random.random_ratio(1, 5) };
         write(&mut self.member, [Kind::Compact(compaction), put(KEYS, 10)]);

@@ -1,4 +1,4 @@
-//! A member without raft and threads. Tests call its steps directly, such as apply, publish, persist and restart.
+//! A member without raft or threads. Tests call its steps directly, such as apply, publish, persist and restart.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -29,7 +29,7 @@ use crate::tests::support::METRICS;
 use crate::wire::PairBuffer;
 use crate::wire::etcdserverpb::{AlarmType, CompactionRequest};
 
-/// The place of a member's store.
+/// Where a test member keeps its store.
 pub enum StoreLocation {
     Memory(Arc<MemoryStore>),
     Disk(TempDir),
@@ -48,7 +48,7 @@ impl StoreLocation {
         self.open_after(None)
     }
 
-    /// Opens the store for a log that begins after this entry.
+    /// Opens the store. `begins_after` is the position of the snapshot after which the WAL continues, if there is one.
     fn open_after(&self, begins_after: Option<LogPosition>) -> Arc<dyn Store> {
         match self {
             Self::Memory(store) => store.clone(),
@@ -56,7 +56,8 @@ impl StoreLocation {
         }
     }
 
-    /// Receives snapshots for this place. In memory, the snapshot goes into the returned store.
+    /// Returns an importer that receives snapshots into this location. For an in-memory location, also returns the
+    /// store that will receive the snapshot.
     pub fn importer(&self) -> (Importer, Option<Arc<MemoryStore>>) {
         match self {
             Self::Memory(_) => {
@@ -76,15 +77,15 @@ impl StoreLocation {
 
 const SMALL_CACHES: DiskStoreOptions = DiskStoreOptions { cache_bytes: 1 << 20, engine_cache_bytes: 1 << 20 };
 
-/// The parts of a change that the index needs.
+/// Returns the parts of a stored change that the index needs, which is everything but the value.
 fn summarize(change: OutlinedChange<'_>) -> (FullRevision, bool, PairBuffer, usize) {
     let pair = PairBuffer::decode(change.pair).expect("a stored pair is valid");
     let pair = PairBuffer { value: Vec::new(), ..pair };
     (change.at, change.tombstone, pair, change.pair_bytes)
 }
 
-/// Waits for the lock, because the engine releases it some time after the last handle is gone. Also checks that the store
-/// reports the same changes while it opens as in a scan.
+/// Opens a disk store, and checks that the changes that it reports while opening equal those of a scan. Retries while
+/// the store is locked, because the engine releases its lock some time after its last handle is dropped.
 fn open_disk_store(directory: &Path, begins_after: Option<LogPosition>) -> DiskStore {
     let deadline = Instant::now() + Duration::from_secs(60);
     let (mut reported, mut scanned) = (Vec::new(), Vec::new());
@@ -112,14 +113,14 @@ struct Running {
     reader: Reader,
     tables: Tables,
     store: Arc<dyn Store>,
-    /// Published batches that are not in the store yet, with the revisions of compactions.
+    /// Published batches that are not in the store yet, each with the revision of any compaction that it requests.
     unwritten: VecDeque<(StoreBatch, Option<Revision>)>,
 }
 
 pub struct TestMember {
     location: StoreLocation,
     running: Option<Running>,
-    /// All encoded entries.
+    /// All encoded entries, standing in for the raft log.
     log: Vec<Bytes>,
 }
 
@@ -166,18 +167,18 @@ impl TestMember {
         &self.running.as_ref().expect("the member runs").tables.leases
     }
 
-    /// The active alarms, by member and type.
+    /// Returns the active alarms as (member ID, alarm type).
     pub fn alarms(&self) -> Vec<(u64, i32)> {
         let alarms = &self.running.as_ref().expect("the member runs").tables.alarms;
         alarms.list(AlarmType::None).iter().map(|alarm| (alarm.member_id, alarm.alarm)).collect()
     }
 
-    /// Applies one entry with these commands. Readers see it after `publish`.
+    /// Applies one entry with `commands`. Readers see its effect only after `publish`.
     pub fn apply(&mut self, commands: Vec<Kind>) -> Vec<CommandResult> {
         self.apply_commands(commands.into_iter().map(Into::into).collect())
     }
 
-    /// Same as `apply`, for commands that are valid in only one term. The current term is 1.
+    /// Applies one entry with full `Command` values, which can be restricted to a term. All entries have term 1.
     pub fn apply_commands(&mut self, commands: Vec<Command>) -> Vec<CommandResult> {
         let entry: Bytes = Batch { proposer: 1, sequence: 1, commands }.encode_to_vec().into();
         self.log.push(entry.clone());
@@ -189,12 +190,13 @@ impl TestMember {
         self.running().publish()
     }
 
-    /// Writes up to `batches` batches to the store. They are merged as in the mailbox.
+    /// Merges up to `batches` pending batches, as the server's `Mailbox` does, and writes them to the store.
     pub fn persist(&mut self, batches: usize) {
         self.write(batches, |running, merged| running.persist.write(merged).expect("the batch is written"));
     }
 
-    /// Same as `persist`, but the changes also stay in the write buffer. Readers must still see each change once.
+    /// Writes up to `batches` pending batches to the store, but also leaves their changes in the write buffer. Readers
+    /// must still see each change only once.
     pub fn persist_and_keep_buffer(&mut self, batches: usize) {
         self.write(batches, |running, merged| running.store.write(merged).expect("the batch is written"));
     }
@@ -250,7 +252,7 @@ impl TestMember {
         self.running().store.defragment(1 << 20).expect("the defragmentation continues");
     }
 
-    /// Persists and compacts until nothing is left to do.
+    /// Writes all pending batches, and finishes any compaction in progress.
     pub fn settle(&mut self) {
         self.persist(usize::MAX);
         while self.is_compacting() {
@@ -262,7 +264,7 @@ impl TestMember {
         self.persist(usize::MAX);
     }
 
-    /// Main and sub revision of every change in the store.
+    /// Returns the main and sub revision of every change in the store.
     pub fn stored_revisions(&mut self) -> Vec<(i64, u32)> {
         let mut stored = Vec::new();
         let end = FullRevision::start_of(Revision(i64::MAX));
@@ -274,7 +276,8 @@ impl TestMember {
         stored
     }
 
-    /// Starts again from the store, and returns the number of entries in it. `replay` applies the others.
+    /// Restarts the member from its store, and returns the number of entries that the store had applied. Call `replay`
+    /// to apply the remaining entries.
     pub fn restart(&mut self) -> usize {
         self.running = None;
         let running = Running::start(self.location.open());
@@ -302,18 +305,18 @@ impl TestMember {
     }
 }
 
-/// Snapshots.
+/// Methods for sending and installing snapshots.
 impl TestMember {
     pub fn entries(&self) -> usize {
         self.log.len()
     }
 
-    /// A snapshot of the state after the newest entry. Everything must be published.
+    /// Captures a snapshot of the state after the latest entry. All applied entries must have been published.
     pub fn capture(&mut self, until: Instant) -> SnapshotSource {
         self.running().applier.capture(until)
     }
 
-    /// The rows of leases and alarms, and the members.
+    /// Returns the state outside the key space: the lease rows, the alarm rows and the membership.
     pub fn small_tables(&mut self) -> (Vec<TableWrite>, Vec<TableWrite>, Membership) {
         let tables = &self.running().tables;
         (tables.leases.rows(), tables.alarms.rows(), Membership::clone(&tables.members.now()))
@@ -326,7 +329,8 @@ impl TestMember {
         self.publish();
     }
 
-    /// Another member with the same log. It has applied only the first `entries`.
+    /// Returns a new member that has a copy of this member's raft log, but has applied only the first `entries`
+    /// entries.
     pub fn follower(&self, location: StoreLocation, entries: usize) -> Self {
         let mut follower = Self::new(location);
         follower.log.clone_from(&self.log);
@@ -334,7 +338,7 @@ impl TestMember {
         follower
     }
 
-    /// Replaces the log by a copy of another member's log.
+    /// Replaces this member's raft log with a copy of `other`'s.
     pub fn copy_log(&mut self, other: &Self) {
         self.log.clone_from(&other.log);
     }
@@ -343,7 +347,8 @@ impl TestMember {
         self.location.importer()
     }
 
-    /// Installs a received snapshot in the state machine. `persist_installed` installs it in the store.
+    /// Installs a received snapshot in the state machine. Call `persist_installed` afterwards to install it in the
+    /// store.
     pub fn install(&mut self, received: ReceivedSnapshot, store: Option<Arc<MemoryStore>>) -> StoreSwap {
         if let Some(store) = store {
             self.location = StoreLocation::Memory(store);
@@ -355,12 +360,12 @@ impl TestMember {
         store_swap
     }
 
-    /// The part of an install that runs on the store's thread.
+    /// Runs the part of a snapshot install that belongs to the store's thread.
     pub fn persist_installed(&mut self, store_swap: &StoreSwap) {
         self.running().persist.install(store_swap).expect("the store is replaced");
     }
 
-    /// Restarts after the log has accepted a received snapshot, but before its install.
+    /// Simulates a restart after the WAL has recorded a received snapshot, but before the snapshot was installed.
     pub fn restart_after(&mut self, received: ReceivedSnapshot, store: Option<Arc<MemoryStore>>) {
         let snapshot_position = received.position();
         received.keep_files();
@@ -371,7 +376,8 @@ impl TestMember {
         self.restart_at(snapshot_position);
     }
 
-    /// Restarts with a log that begins after this entry. Nothing was written since.
+    /// Restarts with a WAL that continues after the snapshot at `snapshot_position`. The store must not have received
+    /// any later entry.
     pub fn restart_at(&mut self, snapshot_position: LogPosition) {
         self.running = None;
         let store = self.location.open_after(Some(snapshot_position));

@@ -1,5 +1,5 @@
-//! Snapshots between members. Both members continue to write and compact during a transfer. Tests install the snapshot
-//! in several ways, and send damaged pieces.
+//! Tests snapshot transfers between members. Both members keep writing and compacting during a transfer. The tests
+//! install the snapshot in several ways, and also send corrupt chunks.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use crate::tests::seeds::seeds;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 use crate::wire::etcdserverpb::{AlarmRequest, PutRequest};
 
-/// The state outside the key space.
+/// The replicated state outside the key space.
 #[derive(Debug, PartialEq)]
 struct SmallTables {
     leases: Vec<TableWrite>,
@@ -40,7 +40,8 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    /// Everything is published.
+    /// Starts sending a snapshot of `member` to a new follower that is behind it. `member` must have published all its
+    /// entries. Returns `None` if it has no entries.
     pub fn start(member: &mut TestMember, ops: &mut OpGenerator) -> Option<Self> {
         let entries = member.entries();
         let follower_entries = ops.random.random_range(0..entries.max(1));
@@ -67,7 +68,8 @@ impl Transfer {
         })
     }
 
-    /// Transfers some pieces, while the receiver continues its work. Returns `true` after the last piece.
+    /// Transfers a few chunks, while the receiver keeps writing, compacting and defragmenting its old store. Returns
+    /// `true` after the last chunk.
     pub fn write_chunks(&mut self, ops: &mut OpGenerator) -> bool {
         match ops.random.random_range(0..4) {
             0 => self.follower.persist(ops.random.random_range(1..4)),
@@ -86,7 +88,9 @@ impl Transfer {
         false
     }
 
-    /// Installs the snapshot in one of three ways. Also returns a snapshot that the follower has pinned before, if any.
+    /// Installs the snapshot on the follower, and returns the follower. It restarts before the install, restarts
+    /// halfway through it, or does not restart. In the last case, also returns an MVCC snapshot that was opened before
+    /// the install.
     pub fn install(
         self,
         from: &TestMember,
@@ -113,7 +117,8 @@ impl Transfer {
             _ => {
                 let held = HeldSnapshot::at(follower.reader(), pins[self.follower_entries]);
                 follower.persist(ops.random.random_range(0..3));
-                // A compaction has an open snapshot, and ends with its store.
+                // Do not count the MVCC snapshot that a running compaction holds, because the install cancels that
+                // compaction along with the old store.
                 let open = follower.reader().open_snapshots() - usize::from(follower.is_compacting());
                 let store_swap = follower.install(received, store);
                 follower.persist_installed(&store_swap);
@@ -129,7 +134,7 @@ impl Transfer {
     }
 }
 
-/// A member with some history, and with values that need several pieces and chunks.
+/// Returns a member with a random history, and with values so large that its snapshot needs several chunks.
 fn member_with_history(seed: u64) -> (TestMember, OpGenerator) {
     let mut ops = OpGenerator::new(seed, true);
     let (mut member, mut naive) = (TestMember::new(StoreLocation::memory()), NaiveModel::default());
@@ -160,7 +165,7 @@ fn large_put(number: usize) -> Kind {
     })
 }
 
-/// An active alarm would forbid writes.
+/// Deactivates all alarms, because an active alarm would reject the test's writes.
 fn disarm_alarms(member: &mut TestMember) {
     for (member_id, alarm) in member.alarms() {
         let action = AlarmAction::Deactivate.into();
@@ -194,7 +199,8 @@ fn receive(importer: &Importer, chunks: &[Bytes]) -> Result<ReceivedSnapshot, Er
     incoming.finish()
 }
 
-/// The data in some pieces, without the announced size and the checksum that includes it.
+/// Returns the payload of a snapshot's chunks, without the parts that may differ between members: the announced size,
+/// and the checksum that covers it.
 fn content(chunks: &[Bytes]) -> Vec<u8> {
     let mut content: Vec<u8> = chunks.iter().flat_map(|chunk| chunk.slice(16..)).collect();
     content[54..62].fill(0);
@@ -202,7 +208,7 @@ fn content(chunks: &[Bytes]) -> Vec<u8> {
     content
 }
 
-/// The progress of store writes and compactions must not matter.
+/// A snapshot's content must not depend on how far a member's store writes and compactions have progressed.
 #[test]
 fn members_at_the_same_entry_send_equal_snapshots() {
     for seed in seeds(20) {
@@ -225,7 +231,7 @@ fn members_at_the_same_entry_send_equal_snapshots() {
 fn corrupt_chunks_are_rejected_and_discarded() {
     for seed in seeds(10) {
         let (mut member, mut ops) = member_with_history(seed);
-        // Enough for more than one piece after any compaction.
+        // Add enough live data that the snapshot has more than one chunk, whatever the random history has compacted.
         disarm_alarms(&mut member);
         member.apply((0..5).map(large_put).collect());
         member.publish();
@@ -268,7 +274,8 @@ fn corrupt_chunks_are_rejected_and_discarded() {
     }
 }
 
-/// The receiver can stop before the install. Then only a snapshot that the log relies on may block the next one.
+/// The receiver can drop a snapshot before installing it. The dropped snapshot may block the next one only if the WAL
+/// depends on it.
 #[test]
 fn a_dropped_snapshot_allows_the_next_one() {
     let (mut member, _) = member_with_history(1);
@@ -291,7 +298,8 @@ fn a_compaction_waits_while_a_snapshot_is_sent() {
         let [early, capture] = [(); 2].map(|()| member.capture(Instant::now() + Duration::from_secs(3600)));
         let revision = member.reader().revision().0;
         member.publish_compaction(revision);
-        // Read only now, because the new compaction may displace the oldest of the ten hashes that a snapshot carries.
+        // Read the expected snapshot only after the compaction is published, because the new compaction may displace
+        // the oldest of the ten compaction hashes that a snapshot carries.
         let expected: Vec<_> = early.pieces().map(|chunk| chunk.expect("the piece is read")).collect();
         member.persist(usize::MAX);
         for _ in 0..50 {
@@ -308,7 +316,8 @@ fn a_compaction_waits_while_a_snapshot_is_sent() {
     }
 }
 
-/// Prevents this bug: on a slow link, a transfer began again for ever, although nothing was compacted.
+/// Guards against this bug: on a slow link, a snapshot transfer expired and restarted forever, although nothing had
+/// been compacted.
 #[test]
 fn an_expired_snapshot_is_complete_without_a_newer_compaction() {
     let (mut member, _) = member_with_history(2);

@@ -1,6 +1,7 @@
-//! Random programs on the watch hub, compared with the events of the naive model. Clients read late or disconnect,
-//! queues are small, and batches get lost. Each watcher must receive its events once, in order, and in complete
-//! revisions. Progress must never precede events. A compaction must end the watchers that need older revisions.
+//! Runs random operation sequences against the watch hub, and compares the responses with the events of the naive
+//! model. Clients read late or disconnect, queues are small, and batches get dropped. Each watcher must receive its
+//! events exactly once, in order, and in complete revisions. A progress notification must never overtake an event. A
+//! compaction must cancel the watchers that need older revisions.
 
 mod client;
 mod known_bugs;
@@ -55,7 +56,7 @@ struct Run {
     undelivered: VecDeque<Published>,
     clients: Vec<Client>,
     now: Instant,
-    /// All clients read at once and no batch gets lost, so no watcher may fall behind.
+    /// Whether all clients read immediately and no batch is dropped. No watcher may fall behind in such a run.
     is_without_delay: bool,
     counts: Counts,
 }
@@ -65,7 +66,7 @@ impl Run {
         let mut ops = OpGenerator::new(seed, false);
         let mut member = TestMember::new(StoreLocation::memory());
         let mut naive = NaiveModel::default();
-        // The hub can start at a later revision.
+        // Apply some commands first, so that the hub does not always start at the first revision.
         for _ in 0..ops.random.random_range(0..20) {
             let command = ops.command(&naive);
             drop(naive.apply(&command));
@@ -125,7 +126,7 @@ impl Run {
         self.finish()
     }
 
-    /// Applies and publishes one entry. The hub receives it later.
+    /// Applies and publishes one random entry. The hub receives its changes later, through `deliver`.
     fn apply_entry(&mut self) {
         let commands: Vec<_> =
             (0..self.ops.random.random_range(1..3)).map(|_| self.ops.command(&self.naive)).collect();
@@ -149,8 +150,9 @@ impl Run {
         }
     }
 
-    /// Installs the snapshot of a member that is ahead. Watchers receive the missing events from the snapshot, unless
-    /// they are compacted. This can cancel a watcher that was never behind, so runs without delay do not install.
+    /// Sometimes installs a snapshot from a member that is ahead. Watchers receive the events that they missed from the
+    /// snapshot, unless those are compacted. An install can therefore cancel a watcher that was never behind, so runs
+    /// with `is_without_delay` skip it.
     fn install(&mut self) {
         if self.is_without_delay || self.ops.random.random_ratio(1, 2) {
             return;
@@ -198,7 +200,7 @@ impl Run {
         }
     }
 
-    /// A client closes its stream, stops reading, or disconnects without a close.
+    /// Sometimes makes a random client close its stream, stop reading, or disconnect without closing its stream.
     fn disconnect(&mut self) {
         if self.clients.is_empty() || self.ops.random.random_ratio(3, 4) {
             return;
@@ -230,12 +232,13 @@ impl Run {
         }
     }
 
-    /// Turns the hub until it has no more work. A turn takes one request, and some requests have no response.
+    /// Runs the hub until it has no more work. This allows for many iterations without a response, because an iteration
+    /// handles one request, and some requests get no response.
     fn settle(&mut self) {
         self.run_until_idle(64 * (MAX_CLIENTS + 1));
     }
 
-    /// Turns the hub until this number of turns in a row have sent no response.
+    /// Runs the hub and reads all responses, until `idle_iterations` consecutive iterations have sent no response.
     fn run_until_idle(&mut self, idle_iterations: usize) {
         let mut idle = 0;
         while idle < idle_iterations {
@@ -252,7 +255,7 @@ impl Run {
         while !self.undelivered.is_empty() {
             self.deliver();
         }
-        // No later change wakes the hub after this install.
+        // Install a snapshot last, to check that watchers catch up even though no later change wakes the hub.
         self.install();
         self.settle();
         for client in &mut self.clients {
@@ -264,7 +267,7 @@ impl Run {
             client.check_progress(&self.naive);
         }
         self.check_periodic_progress();
-        // This closes the streams that have no reader.
+        // Drop the clients that have stopped reading, which closes their streams.
         self.clients.retain(|client| !client.has_stopped_reading());
         self.settle();
         let stats = self.watches.stats();
@@ -276,9 +279,10 @@ impl Run {
         self.counts
     }
 
-    /// An idle watcher with the progress option must receive progress once in each interval.
+    /// Checks that each idle watcher that requested progress notifications receives exactly one per interval.
     fn check_periodic_progress(&mut self) {
-        // Events in the first interval can replace its progress.
+        // Check only the second of two intervals, because a watcher that received events in the first gets no
+        // notification for it.
         for _ in 0..2 {
             self.now += PROGRESS_INTERVAL * 2;
             for client in &mut self.clients {

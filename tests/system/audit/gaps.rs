@@ -1,4 +1,4 @@
-//! The file of the audit log: its mode, its rotation, and the lines that report a gap.
+//! Tests the audit log file: its permissions, its rotation, and the `gap` lines that report missing records.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -22,7 +22,8 @@ fn mode(path: &Path) -> u32 {
     fs::metadata(path).expect("the file exists").permissions().mode() & 0o777
 }
 
-/// Makes a line of about 600 KiB, because JSON needs six bytes for each control character. Returns its revision.
+/// Runs a transaction whose audit line is about 600 KiB, because JSON needs six bytes for each control character.
+/// Returns the transaction's revision.
 async fn write_long_line(server: &Server) -> i64 {
     let puts = (0..100).map(|number| Operation::RequestPut(put(format!("{number}{}", "\x01".repeat(1000)))));
     let txn = pb::TxnRequest { success: operations(puts), ..Default::default() };
@@ -135,7 +136,7 @@ async fn failing_output_is_reported_in_metrics_and_at_shutdown() {
         write(&server, key).await;
     }
     let log = server.stop().await.log();
-    // The fourth line is that of the stop.
+    // Four audit lines are dropped: three for the writes, and one for the shutdown.
     let is_report =
         |line: &str| line.contains("dropping the last audit log lines") && line.contains(r#""lines":4"#);
     assert!(log.lines().any(is_report), "{log}");
@@ -146,7 +147,7 @@ async fn rotated_files_are_private_and_complete() {
     let rotation = ["--enable-log-rotation", r#"--log-rotation-config-json={"maxsize":1}"#];
     let launch = Launch::new(decklog_program(), &[AUDIT_FLAG, rotation[0], rotation[1]]);
     let path = launch.folder.path().join("audit.log");
-    // Like logrotate with `create 644`.
+    // Replaces the audit log with an empty file, as logrotate does with `create 644`.
     let create = || {
         fs::write(path.with_extension("new"), "").expect("the folder exists");
         fs::set_permissions(path.with_extension("new"), Permissions::from_mode(0o644)).expect("it exists");

@@ -1,4 +1,5 @@
-//! The limits of the audit log: they never hide a change, and refusals cannot push changes out.
+//! Tests the audit log's size and rate limits. They must never hide a change, and denied calls must not crowd changes
+//! out of the log.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,12 +17,12 @@ fn txn(success: impl IntoIterator<Item = Operation>) -> pb::TxnRequest {
     pb::TxnRequest { success: operations(success), ..Default::default() }
 }
 
-/// A key of 1 KiB that needs 6 KiB in JSON.
+/// Returns a key of 1 KiB that takes 6 KiB in JSON.
 fn long_key(number: usize) -> String {
     format!("{number:04}{}", "\x01".repeat(1020))
 }
 
-/// The keys with this operation in the lines that have the pattern.
+/// Returns the keys that `operation` was applied to in the audit lines that match `pattern`.
 fn keys(lines: &[Value], pattern: &Value, operation: &str) -> BTreeSet<String> {
     let used =
         lines.iter().filter(|line| matches_pattern(line, pattern)).filter_map(|line| line["keys"].as_array());
@@ -72,7 +73,7 @@ async fn calls_without_a_login_write_few_short_lines() {
     let puts = |count| txn((0..count).map(|number| Operation::RequestPut(put(long_key(number)))));
     for _ in 0..CALLS / 2 {
         kv.txn(puts(20)).await.expect_err("there is no token");
-        // This error comes before the check of the user.
+        // The limit on operations is checked before authentication.
         kv.txn(puts(129)).await.expect_err("there are too many operations");
     }
     kv.txn(with_token(&app, puts(20))).await.expect_err("the keys are those of others");

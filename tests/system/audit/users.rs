@@ -1,4 +1,4 @@
-//! Logins, refusals and administration, with authentication on.
+//! Tests the audit records of logins, denied calls and user administration, with authentication enabled.
 
 use std::fs;
 use std::future::poll_fn;
@@ -102,7 +102,7 @@ async fn logins_and_administration_are_recorded_without_secrets() {
     ] {
         assert_eq!(count(&lines, &pattern), 1, "{pattern}: {lines:#?}");
     }
-    // All calls were slow, so the usual log has seen the same requests.
+    // Every call counted as slow, so the server's log output also describes the audited requests.
     let log = launch.log();
     assert!(
         log.lines().any(|line| line.contains("request stats") && line.contains(r#""user":"root""#)),
@@ -196,7 +196,7 @@ async fn http_requests_record_their_real_user() {
 async fn unverified_name_is_recorded_as_claimed_user() {
     let server = start(Launch::new(decklog_program(), &["--enable-v2"])).await;
     let (root, dir) = (log_in(&server, "root", SECRET).await, server.launch.folder.path());
-    // The check of any password against this hash takes about a second, so the clients leave before its end.
+    // Checking any password against this hash takes about a second, so the clients cancel before the check finishes.
     let hashed_password = BASE64_STANDARD.encode(format!("$2a$14${}", ".".repeat(53)));
     let change = pb::AuthUserChangePasswordRequest {
         name: "app".to_owned(),

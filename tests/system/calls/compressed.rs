@@ -1,4 +1,4 @@
-//! Calls with gzip. etcd accepts them in every RPC, and compresses its answers.
+//! Tests gzip-compressed calls. etcd accepts them for every RPC, and compresses its responses to them.
 
 use std::io::{Read, Write};
 use std::path::Path;
@@ -16,7 +16,7 @@ use super::raw_client::{Call, KEEP_ALIVE, PUT, RANGE, RawResponse, WATCH, framed
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 
-/// The default limit of a message, in both servers.
+/// The default gRPC message size limit in both etcd and Decklog.
 const MAX_MESSAGE_BYTES: usize = 2 << 20;
 
 fn gzip(message: &[u8]) -> Vec<u8> {
@@ -29,7 +29,7 @@ fn compressed(path: &'static str, message: &impl Message) -> Call {
     Call::new(path, framed(1, &gzip(&message.encode_to_vec()))).with("grpc-encoding", "gzip")
 }
 
-/// Sends a compressed `Range`. Returns the answer, and whether it was compressed.
+/// Sends a compressed `Range`. Returns the response, and whether the server compressed it.
 async fn range(server: &Server, request: &pb::RangeRequest) -> (pb::RangeResponse, bool) {
     let mut response = compressed(RANGE, request).execute(server.launch.client_port).await;
     assert_eq!((response.messages.len(), &response.status), (1, &Some((0, String::new()))));
@@ -92,7 +92,8 @@ fn calls() -> Vec<(&'static str, Call)> {
     ]
 }
 
-/// Removes what differs between the servers. Of each message, only the compression flag stays.
+/// Removes the parts of a response that differ between etcd and Decklog. Only the compression flag of each message
+/// remains.
 fn comparable(response: RawResponse) -> RawResponse {
     let messages: Vec<_> =
         response.messages.into_iter().map(|(compressed, _)| (compressed, Bytes::new())).collect();
@@ -120,14 +121,14 @@ async fn responses_to_compressed_calls_match_etcd() {
     for ((name, mut expected), (_, found)) in expected.into_iter().zip(found) {
         println!("{name}: {found:?}");
         if name == "a watch" {
-            // At the deadline, etcd mostly resets the stream without a status.
+            // At the deadline, etcd usually resets the stream without a status.
             expected.status.clone_from(&found.status);
         }
         assert_eq!(expected, found, "{name}");
     }
 }
 
-/// An answer is compressed as a whole, unless that would take too much memory.
+/// The server compresses a response as a whole, and sends it uncompressed if compressing would take too much memory.
 #[tokio::test]
 async fn compressed_responses_of_any_length_are_complete() {
     let server = Server::start(decklog_program(), &[]).await;

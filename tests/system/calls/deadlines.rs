@@ -1,4 +1,4 @@
-//! The `grpc-timeout` header. The server ends a call at its deadline, even if the client does not.
+//! Tests the `grpc-timeout` header. The server cancels a call at its deadline, even if the client does not.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ fn range() -> Call {
     Call::new(RANGE, plain(&pb::RangeRequest { key: "k".into(), ..Default::default() }))
 }
 
-/// Valid and invalid values of the header.
+/// Valid and invalid values of the `grpc-timeout` header.
 const TIMEOUTS: [&str; 24] = [
     "1H",
     "1M",
@@ -84,7 +84,7 @@ async fn streams_end_at_their_deadline() {
         assert_eq!((response.messages.len(), &response.status), (messages, &exceeded), "{name}");
         assert!(started.elapsed() >= Duration::from_millis(300), "{name}: {:?}", started.elapsed());
     }
-    // The watcher is removed, too.
+    // The watchers of the expired watch calls must have been removed.
     let no_watcher = async || server.metric("etcd_debugging_mvcc_watcher_total") == 0.0;
     crate::support::until::until("no watcher is left", no_watcher).await;
 }

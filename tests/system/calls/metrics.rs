@@ -1,5 +1,5 @@
-//! Each call is counted once, however it ends. Without a leader, clients cancel their calls before the server does.
-//! The usual alerts depend on the counts of these calls.
+//! Tests that the gRPC metrics count each call once, however it ends. Without a leader, clients cancel their calls
+//! before the server times them out, and the standard alerts depend on those calls being counted.
 
 use std::io::{Read, Write};
 use std::path::Path;
@@ -17,7 +17,7 @@ use crate::support::until::until;
 
 const PROPOSALS_FAILED: &str = "etcd_server_proposals_failed_total";
 
-/// Starts two members and ends one of them. Returns the other one, which has no leader any more.
+/// Starts two members and kills one. Returns the survivor once it has no leader.
 async fn lose_leader(binary: &Path, flags: &[&str]) -> Server {
     let mut launches = [(); 2].map(|()| Launch::new(binary, flags));
     let [one, two] = launches.each_ref().map(|launch| format!("http://127.0.0.1:{}", launch.peer_port));
@@ -33,7 +33,7 @@ async fn lose_leader(binary: &Path, flags: &[&str]) -> Server {
     one
 }
 
-/// The number of ended calls of a method, by status code.
+/// Returns the number of completed calls of a method, by status code.
 fn handled_calls(server: &Server, path: &str) -> Vec<(String, f64)> {
     let (service, method) = path[1..].split_once('/').expect("a path has both");
     let labels = format!("grpc_method=\"{method}\",grpc_service=\"{service}\"");
@@ -58,14 +58,15 @@ fn put() -> Call {
     Call::new(PUT, plain(&pb::PutRequest { key: "k".into(), ..Default::default() }))
 }
 
-/// Cancels a call after its arrival at the server.
+/// Sends a call, waits until it has reached the server, and cancels it.
 async fn cancel(call: Call, port: u16, has_arrived: impl AsyncFnMut() -> bool) {
     let open = call.send(port).await;
     until("the call arrives", has_arrived).await;
     open.cancel().await;
 }
 
-/// Makes puts that fail by deadline, by cancellation, and in etcdctl. They are counted as `timed_out` or `cancelled`.
+/// Makes three puts fail: by a deadline, by cancellation, and by etcdctl's timeout. `timed_out` and `cancelled` are the
+/// status codes under which the first two must be counted.
 async fn check_puts(server: &Server, etcdctl: &Path, timed_out: &str, cancelled: &str) {
     let port = server.launch.client_port;
     let count = |code: &str| {
@@ -89,7 +90,8 @@ async fn check_puts(server: &Server, etcdctl: &Path, timed_out: &str, cancelled:
     until("all three proposals are counted", async || server.metric(PROPOSALS_FAILED) == failed + 3.0).await;
 }
 
-/// A probe that its client cancels after a second.
+/// Checks that a `/readyz` probe is counted in the health check metrics, although its client disconnects after a
+/// second.
 async fn check_probe(server: &Server) {
     let is_counted = |name: &str, status: &str| {
         let labels = format!("{{name=\"{name}\",status=\"{status}\",type=\"readyz\"}}");

@@ -1,4 +1,4 @@
-//! A gRPC client that sends any headers and bytes, and never ends a call by itself.
+//! A raw gRPC client that sends arbitrary headers and bytes, and never cancels a call unless the test requests it.
 
 use bytes::{Bytes, BytesMut};
 use h2::client::{ResponseFuture, SendRequest};
@@ -30,9 +30,9 @@ pub struct Call {
 pub struct RawResponse {
     pub http: u16,
     pub encoding: Option<String>,
-    /// Each with its compression flag, and not decompressed.
+    /// The response messages as received, without decompression, each with its compression flag.
     pub messages: Vec<(u8, Bytes)>,
-    /// The code and its text, or `None` if the server reset the stream.
+    /// The gRPC status code and message, or `None` if the server reset the stream.
     pub status: Option<(i32, String)>,
 }
 
@@ -51,7 +51,7 @@ impl Call {
         self
     }
 
-    /// Sends the call on its own connection, and reads until the server ends it.
+    /// Sends the call on a new connection, and reads the response until the server closes the stream.
     pub async fn execute(&self, port: u16) -> RawResponse {
         let open = self.send(port).await;
         let result = tokio::time::timeout(LIMIT, open.read_response()).await;
@@ -87,7 +87,7 @@ pub struct OpenCall {
 }
 
 impl OpenCall {
-    /// Resets the stream. Returns when this has been sent.
+    /// Resets the stream, and waits until the reset has been sent.
     pub async fn cancel(mut self) {
         self.body.send_reset(Reason::CANCEL);
         drop(self.body);
@@ -105,7 +105,7 @@ impl OpenCall {
         let encoding = headers.get("grpc-encoding").map(|name| name.to_str().expect("valid text").to_owned());
         let mut result = RawResponse { http, encoding, status: status(&headers), ..RawResponse::default() };
         let read = result.read(&mut response.into_body()).await;
-        // Kept until here, because dropping it ends the call.
+        // The request body is kept until the response has been read, because dropping it would cancel the call.
         drop(body);
         match read {
             Ok(()) => result,
@@ -147,7 +147,7 @@ fn status(headers: &HeaderMap) -> Option<(i32, String)> {
     Some((status.code().into(), status.message().to_owned()))
 }
 
-/// An uncompressed message with its prefix.
+/// Encodes an uncompressed message with its gRPC prefix.
 pub fn plain(message: &impl Message) -> Bytes {
     framed(0, &message.encode_to_vec())
 }

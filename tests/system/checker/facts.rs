@@ -1,4 +1,4 @@
-//! An index of a history for the replay, and the rules that need no replay.
+//! Indexes a history for the replay, and checks the rules that need no replay.
 
 use std::collections::HashMap;
 
@@ -13,23 +13,25 @@ pub struct Facts<'a> {
     pub history: &'a History,
     /// The highest revision that a client saw.
     pub last: i64,
-    /// By revision: the first time that a client saw it or a later one, and the record of it.
+    /// For each revision, the earliest time at which a client saw that revision or a later one, and the operation or
+    /// watch response that showed it.
     first_seen: Vec<(u64, Source)>,
     /// Acknowledged writes by the revision that they made.
     pub writes: HashMap<i64, usize>,
-    /// Acknowledged revocations by the revision in their header. Only some of them made that revision.
+    /// Acknowledged lease revocations, by the revision in their header. A revocation creates that revision only if it
+    /// deletes keys.
     pub revokes: HashMap<i64, Vec<usize>>,
     /// Acknowledged operations without changes, by the revision that they read.
     pub reads: HashMap<i64, Vec<usize>>,
     /// Writes of unknown outcome, by start time.
     unknown_writes: Vec<usize>,
-    /// Unknown writes by the keys and values that they put.
+    /// Writes of unknown outcome, by the keys and values that they put.
     unknown_puts: HashMap<(&'a str, &'a str), Vec<usize>>,
-    /// Unknown writes that delete keys.
+    /// Writes of unknown outcome that delete keys.
     unknown_deletes: Vec<usize>,
     /// One observed change of each revision: the key, and the value unless it was deleted.
     observed_changes: HashMap<i64, (&'a str, Option<&'a str>)>,
-    /// Revisions of writes, where an observed pair can come from one write only.
+    /// The revision of a write, by operation index, if a client observed a key and value that no other write put.
     known_revisions: HashMap<usize, i64>,
     pub leases: HashMap<i64, Lease>,
     /// The highest revision of a compaction that may have happened.
@@ -42,7 +44,7 @@ pub struct Lease {
     /// The number of grants that may have succeeded.
     pub grants: usize,
     pub promised_until_ns: u64,
-    /// The operation with the latest promise.
+    /// The grant or renewal whose TTL ends last.
     pub promised_by: usize,
     /// The highest observed revision of an attached key.
     pub attached_at: i64,
@@ -85,7 +87,8 @@ impl<'a> Facts<'a> {
         self.first_seen.get(usize::try_from(revision).expect("not negative")).copied()
     }
 
-    /// Writes of unknown outcome that may have made a revision, judged by times and observed changes.
+    /// Returns the writes of unknown outcome that may have created a revision, given their start times and the observed
+    /// changes.
     pub fn unknown_candidates(&self, revision: i64) -> Vec<usize> {
         let (seen_ns, _) = self.first_seen(revision).expect("every revision up to the last was seen");
         let is_possible = |index: &usize| {
@@ -100,7 +103,8 @@ impl<'a> Facts<'a> {
         found.iter().copied().filter(is_possible).collect()
     }
 
-    /// Whether a revision has an observed put. The end of a lease cannot have made such a revision.
+    /// Checks whether a client observed a put at a revision, which rules out a lease's revocation or expiry as its
+    /// cause.
     pub fn has_put(&self, revision: i64) -> bool {
         self.observed_changes.get(&revision).is_some_and(|(_, value)| value.is_some())
     }
@@ -346,7 +350,7 @@ fn may_write(request: &Request) -> bool {
     found
 }
 
-/// Whether a member may answer from its own state.
+/// Checks whether a member may serve the request from its local state, which can be stale.
 fn is_local(request: &Request) -> bool {
     match request {
         Request::LeaseKeepAlive { .. } => true,

@@ -1,13 +1,15 @@
-//! The requests of one cluster's clients with their answers, and the times of one clock. Recorders write a history, and
-//! `check` judges it. Other checkers can read its JSON form. It must hold every write, because each revision needs a
-//! cause. Keys and values are text. An unknown write is easy to identify when its value is written only once.
+//! The format of a history: the requests of one cluster's clients and their responses, timed by a single clock. Tests
+//! record a history, and `check` verifies it. External checkers can read its JSON form.
+//!
+//! A history must contain every write, because each revision needs a cause. Keys and values are text. A write of
+//! unknown outcome is easy to identify if its value is written only once.
 
 use serde::{Deserialize, Serialize};
 
 /// The history of a cluster that began empty, at revision 1.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// In any order.
+    /// The operations of all clients, in any order.
     pub operations: Vec<Operation>,
     pub watchers: Vec<Watcher>,
 }
@@ -17,7 +19,7 @@ pub struct History {
 pub struct Operation {
     pub client: u64,
     pub member: u64,
-    /// The times before the request was sent, and after the answer came or the client gave up.
+    /// `start_ns` is taken before the request is sent, and `end_ns` after the response arrives or the client gives up.
     pub start_ns: u64,
     pub end_ns: u64,
     pub request: Request,
@@ -47,7 +49,7 @@ pub struct Keys {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeRequest {
     pub keys: Keys,
-    /// 0 for the newest.
+    /// The revision to read, or 0 for the latest.
     pub revision: i64,
     pub serializable: bool,
     /// 0 for no limit.
@@ -62,7 +64,7 @@ pub struct Compare {
     pub result: Relation,
 }
 
-/// The given side of a comparison.
+/// The field that a comparison tests, and the operand that it is compared with.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Target {
     Value(String),
@@ -84,7 +86,7 @@ pub enum Relation {
 /// The outcome of a request, as far as the client knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// `revision` is the header's.
+    /// The request succeeded. `revision` comes from the response header.
     Ok { revision: i64, response: Response },
     /// The request had no effect and will have none.
     Failed,
@@ -110,7 +112,7 @@ pub enum Response {
         more: bool,
         count: i64,
     },
-    /// The requested id, or the one that the server chose.
+    /// `id` is the requested lease ID, or the one that the server chose.
     LeaseGrant {
         id: i64,
         ttl_seconds: i64,
@@ -153,7 +155,7 @@ pub struct Session {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchRequest {
     pub keys: Keys,
-    /// 0 for the next change.
+    /// The first revision to deliver, or 0 to start with the next change.
     pub start_revision: i64,
     pub no_put: bool,
     pub no_delete: bool,
@@ -178,7 +180,7 @@ pub enum WatchContent {
     },
     /// All events up to the header's revision are delivered.
     Progress,
-    /// `compacted` is 0 unless the next revision of the watch is compacted.
+    /// The server canceled the watch. `compacted` is the compacted revision if a compaction was the reason, or else 0.
     Canceled {
         compacted: i64,
     },
@@ -240,7 +242,7 @@ impl Session {
         created.map(|response| response.revision + 1)
     }
 
-    /// All events up to this revision are delivered, as far as the client knows. 0 when none are.
+    /// Returns the revision through which the client knows that it has received all events, or 0 if there is none.
     pub fn last_delivered(&self) -> i64 {
         self.responses.iter().filter_map(WatchResponse::delivered_through).max().unwrap_or(0)
     }
@@ -251,7 +253,7 @@ impl Session {
 }
 
 impl WatchResponse {
-    /// With this response, all events up to this revision are delivered.
+    /// Returns the revision through which this response completes the delivery of events, if it shows one.
     pub fn delivered_through(&self) -> Option<i64> {
         match &self.content {
             WatchContent::Events { events, has_more } => {

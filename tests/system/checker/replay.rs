@@ -1,6 +1,7 @@
-//! The replay of a history, revision by revision. The cause of a revision is the acknowledged write that names it.
-//! Without one, it is a write of unknown outcome or the end of a lease. The cause must fit all observations of the
-//! revision. The search tries the candidates one after another, and backtracks when a later revision contradicts one.
+//! Replays a history revision by revision, and finds the cause of each revision. The cause is the acknowledged write
+//! with that revision or, failing that, a write of unknown outcome or a lease's revocation or expiry. The cause must
+//! match all observations of the revision. The search tries the candidates in order, and backtracks when a later
+//! revision contradicts its choice.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -13,7 +14,7 @@ use super::watches::SessionEvents;
 
 /// The search gives up after this number of steps per revision.
 const STEPS_PER_REVISION: usize = 200;
-/// The highest number of refused candidates in a report.
+/// The maximum number of rejected candidates that a report lists.
 const MAX_REASONS: usize = 6;
 
 /// The cause of a revision.
@@ -26,13 +27,13 @@ pub enum Cause {
 
 /// One revision with its remaining candidates.
 struct Level {
-    /// The last one is tried next.
+    /// The untried causes of the revision, as a stack.
     candidates: Vec<Cause>,
     applied: Option<Applied>,
     reasons: Vec<Violation>,
 }
 
-/// A candidate that fits, with its effects.
+/// A candidate cause that matches the observations of its revision, and its effects.
 struct Applied {
     cause: Cause,
     events: Vec<Event>,
@@ -177,7 +178,7 @@ impl<'a> Replay<'a> {
         Violation::new(Rule::Cause, [seen, nothing].into_iter().chain(lines))
     }
 
-    /// The rest of the search depends on nothing else.
+    /// Returns the key for `dead_ends`, which covers everything that the remaining search depends on.
     fn search_state(&self, depth: usize) -> (usize, u64, u64) {
         (depth, self.causes_hash, self.state.hash())
     }
@@ -257,7 +258,8 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Checks that no observation shows a longer life of a lease. A lease with several grants may end several times.
+    /// Checks that no observation shows the lease alive after it supposedly ended at `revision`. A lease with several
+    /// grants is exempt, because it may end several times.
     fn check_lease_end(&self, revision: i64, lease: i64, by: Option<usize>) -> Result<(), Violation> {
         let Some(known) = self.facts.leases.get(&lease).filter(|known| known.grants == 1) else {
             return Ok(());

@@ -1,4 +1,4 @@
-//! The report on a refused history: the broken rule, and one line for each contradicting record.
+//! Describes why the checker rejected a history: the violated rule, and one line for each contradicting record.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ pub enum Rule {
     OneWritePerRevision,
     /// An operation sees every revision that was seen before it began.
     RealTime,
-    /// Every answer matches the state at its revision.
+    /// Every response matches the state at its revision.
     Response,
     /// A compacted revision cannot be read.
     Compacted,
@@ -61,7 +61,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// The record that shows a revision to a client.
+/// The operation or watch response in which a client saw a revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     Operation(usize),

@@ -1,4 +1,4 @@
-//! The simplest model of the key space at one revision, and the effects of requests on it.
+//! A minimal model of the key space at one revision, and of how requests change it.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};

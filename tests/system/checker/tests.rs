@@ -50,7 +50,7 @@ fn histories_of_correct_clusters_are_accepted() {
     }
 }
 
-/// Missing answers and watches contradict nothing.
+/// Dropping responses or watchers from a correct history must not make the checker reject it.
 #[test]
 fn incomplete_histories_are_accepted() {
     for seed in seeds(RUNS) {

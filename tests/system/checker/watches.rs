@@ -1,4 +1,4 @@
-//! Checks of watches: each session by itself, and its events against the replay.
+//! Checks watches: first each session in isolation, then its events against the changes of the replay.
 
 use std::collections::HashMap;
 
@@ -147,7 +147,7 @@ impl<'a> SessionEvents<'a> {
     /// Compares the delivered events of a revision with its changes. Previous pairs may be missing up to `compacted`.
     ///
     /// # Errors
-    /// They differ.
+    /// The delivered events differ from the changes.
     pub fn check(&self, revision: i64, changes: &[Event], compacted: i64) -> Result<(), Violation> {
         let delivered = self.events.get(&revision).map_or(&[][..], Vec::as_slice);
         let is_complete = revision <= self.last_delivered;

@@ -1,4 +1,4 @@
-//! Alarms whose member has left the cluster.
+//! Tests alarms that belong to a member that has been removed from the cluster.
 
 use decklog::wire::etcdserverpb::alarm_request::AlarmAction;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;

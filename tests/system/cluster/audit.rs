@@ -1,4 +1,5 @@
-//! The audit logs of several members: changes of the others, requests on the peer port, and snapshots.
+//! Tests the audit log in a cluster: changes made through other members, requests on the peer port, and received
+//! snapshots.
 
 use serde_json::json;
 

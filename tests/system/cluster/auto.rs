@@ -1,5 +1,5 @@
-//! `--initial-cluster-state=auto` with real processes. Every start of a member has the same flags. This file has the
-//! parts that the tests share.
+//! Tests of auto mode (`--initial-cluster-state=auto`) with real processes. A member keeps its flags across restarts,
+//! unless a test changes them. This file holds the shared helpers.
 
 mod addresses_and_volumes;
 mod bootstrap;
@@ -27,10 +27,11 @@ use crate::support::ports::free_port;
 use crate::support::server::{Launch, Process, decklog_program};
 use crate::support::until::{until, wait_for_sync};
 
-/// Otherwise most changes of members would wait five seconds for the connections to count.
+/// Disables the strict reconfiguration check, which would delay most membership changes until the members have been
+/// connected for five seconds.
 const FAST: &str = "--strict-reconfig-check=false";
 
-/// Members named `m-0`, `m-1` and so on. None runs at first.
+/// A set of members named `m-0`, `m-1` and so on, each identified by its index. None is running at first.
 struct Hosts {
     launches: Vec<Launch>,
     probe_ports: Vec<u16>,
@@ -38,7 +39,7 @@ struct Hosts {
 }
 
 impl Hosts {
-    /// `--initial-cluster` names the first `founders` of them.
+    /// Prepares `count` members, and lists the first `initial_count` of them in `--initial-cluster`.
     fn new(count: usize, initial_count: usize, flags: &[&str]) -> Self {
         let mut launches: Vec<_> = (0..count).map(|_| Launch::new(decklog_program(), flags)).collect();
         let list: Vec<_> =
@@ -55,7 +56,7 @@ impl Hosts {
         Self { launches, probe_ports, processes: (0..count).map(|_| None).collect() }
     }
 
-    /// Three members with the key `first`.
+    /// Prepares `count` members, bootstraps a cluster from the first three, and writes the key `first`.
     async fn bootstrapped(count: usize, flags: &[&str]) -> Self {
         let mut hosts = Self::new(count, 3, flags);
         hosts.start_until_ready(&[0, 1, 2]).await;
@@ -64,8 +65,9 @@ impl Hosts {
         hosts
     }
 
-    /// A member learns the names of the others from the log, and saves them once a second. If its cluster is killed
-    /// before that, its messages have URLs where the tests expect names.
+    /// Waits until each initial member has saved the names of all initial members. A member learns its peers' names
+    /// from the raft log, and saves them once a second. If the cluster is killed earlier, messages contain URLs where
+    /// the tests expect names.
     async fn until_names_are_saved(&self, initial_count: usize) {
         let has_all = |launch: &Launch| {
             let saved = fs::read_to_string(launch.data_dir().join("member/members.json")).unwrap_or_default();
@@ -104,7 +106,7 @@ impl Hosts {
         });
     }
 
-    /// Moves the data directory away, and returns its new path.
+    /// Kills the member and moves its data directory away. Returns the directory's new path.
     fn unmount(&mut self, host: usize) -> PathBuf {
         self.kill(&[host]);
         let away = self.launches[host].folder.path().join("away");
@@ -112,7 +114,7 @@ impl Hosts {
         away
     }
 
-    /// Replaces the data directory in one step, also under a process that waits.
+    /// Atomically replaces the member's data directory with `volume`, even while the member's process is waiting.
     fn mount(&self, host: usize, volume: &Path) {
         let directory = self.launches[host].data_dir();
         fs::create_dir_all(&directory).expect("the mount point exists");
@@ -125,7 +127,8 @@ impl Hosts {
         hosts.iter().for_each(|host| self.processes[*host].as_ref().expect("it runs").signal(signal));
     }
 
-    /// The flag in the advice of a member that waits for this reason.
+    /// Waits until the member reports `reason` for not serving. Returns the `--continue-alone=CODE` flag that it
+    /// suggests.
     async fn recovery_flag(&mut self, host: usize, reason: &str) -> String {
         self.until_waiting(host, reason).await;
         majority::flag_in(&self.until_waiting(host, "--continue-alone=").await)
@@ -135,7 +138,8 @@ impl Hosts {
         self.launches[host].data_dir().join("member/decklog.json").exists()
     }
 
-    /// `None` while the port is closed. Panics if the process has ended.
+    /// Sends a GET request to the member's metrics port. Returns `None` while the port is closed, and panics if the
+    /// process has exited.
     fn probe(&mut self, host: usize, path: &str) -> Option<HttpResponse> {
         let exit_status = self.processes[host].as_mut().expect("it was started").status();
         assert_eq!(exit_status, None, "{}", self.launches[host].log());
@@ -154,7 +158,8 @@ impl Hosts {
         }
     }
 
-    /// Waits until `/readyz` and the log have this reason. The member must be alive. Returns the whole reason.
+    /// Waits until both `/readyz` and the log output contain `reason`, and checks that `/livez` succeeds. Returns the
+    /// body of `/readyz`.
     async fn until_waiting(&mut self, host: usize, reason: &str) -> String {
         let found = wait_for_sync(|| {
             let response = self.probe(host, "/readyz").filter(|response| response.body.contains(reason))?;
@@ -170,7 +175,7 @@ impl Hosts {
         assert!(found.is_some(), "m-{host} does not log {text:?}: {}", self.logs());
     }
 
-    /// Starts a member that must fail. Returns its log.
+    /// Starts a member with additional flags, and checks that it exits with code 1. Returns its log output.
     async fn start_until_failure(&self, host: usize, flags: &[&str]) -> String {
         let mut launch = self.launches[host].clone();
         launch.more_flags.extend(flags.iter().map(ToString::to_string));
@@ -191,7 +196,7 @@ impl Hosts {
             .collect()
     }
 
-    /// Returns the revision.
+    /// Writes `key` through this host, and returns the revision of the write.
     async fn put(&self, host: usize, key: &'static str) -> i64 {
         let request = pb::PutRequest { key: key.into(), ..pb::PutRequest::default() };
         let mut client = KvClient::new(channel(&self.launches[host].client_url()));
@@ -199,7 +204,7 @@ impl Hosts {
         response.into_inner().header.expect("a header").revision
     }
 
-    /// The id of the cluster, and the members by name.
+    /// Returns the cluster ID and the members, sorted by name.
     async fn members(&self, host: usize) -> (u64, Vec<pb::Member>) {
         let mut client = ClusterClient::new(channel(&self.launches[host].client_url()));
         let request = pb::MemberListRequest { linearizable: true };

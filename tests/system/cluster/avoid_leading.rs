@@ -1,4 +1,6 @@
-//! `--avoid-leading` at a distant third member, also beside the previous release and beside etcd.
+//! Tests `--avoid-leading`, also in clusters with members of an earlier release or of etcd.
+//!
+//! In most tests, the *far* member has the flag and a high latency to the two *near* members.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -22,10 +24,11 @@ const FLAG: &str = "--avoid-leading";
 const TRANSFER_LOG: &str = "this member has --avoid-leading: transferring leadership";
 const NEAR: [usize; 2] = [0, 1];
 const FAR: usize = 2;
-/// Well above the ten election timeouts after which a leader with the flag hands over.
+/// Well above the ten election timeouts after which a leader with `--avoid-leading` transfers its leadership.
 const TRANSFER_DEADLINE: Duration = Duration::from_secs(14);
+/// How long a member with `--avoid-leading` waits after one transfer attempt before it makes another.
 const RETRY_PAUSE: Duration = Duration::from_secs(600);
-/// Shorter than each test, so a lease that is not renewed expires.
+/// The lease TTL in seconds. Each test runs for longer, so a lease that is not renewed expires.
 const TTL: i64 = 8;
 
 /// A lease whose client renews it at all members.
@@ -41,7 +44,7 @@ impl HeldLease {
             let mut ticks = tokio::time::interval(Duration::from_secs(1));
             loop {
                 ticks.tick().await;
-                // The member may be stopped.
+                // Ignore failed renewals, because the test may have stopped this member.
                 drop(tokio::time::timeout(2 * ticks.period(), renew(&url, id)).await);
             }
         };
@@ -74,7 +77,7 @@ async fn restart(cluster: &mut Cluster, member: usize) {
     cluster.put_at(member, "key", "value").await;
 }
 
-/// Restarts a member of etcd as Decklog.
+/// Restarts an etcd member as Decklog, with `--take-over` and `flags`.
 async fn take_over(cluster: &mut Cluster, member: usize, flags: &[&str]) {
     cluster.stop(member).await;
     cluster.add_flags(member, &[&["--take-over"], flags].concat());
@@ -82,7 +85,8 @@ async fn take_over(cluster: &mut Cluster, member: usize, flags: &[&str]) {
     cluster.launch(member).await;
 }
 
-/// On a busy machine an attempt may fail. Only then does this wait for the pause.
+/// Waits until a near member leads. On a busy machine, the far member's transfer may fail. Only in that case does the
+/// wait include `RETRY_PAUSE`.
 async fn wait_for_near_leader(cluster: &Cluster) {
     let is_near = async || cluster.leader_known_to(FAR).await != FAR;
     until("the far member hands over", async || is_near().await || cluster.log(FAR).contains(TRANSFER_LOG))
@@ -90,7 +94,8 @@ async fn wait_for_near_leader(cluster: &Cluster) {
     until_within(RETRY_PAUSE + LIMIT, "a near member leads", is_near).await;
 }
 
-/// Moves the leadership to the far member, which gives it away. Returns its log line. An election may come first.
+/// Makes the far member the leader, and waits until it has transferred the leadership away. Returns the line that it
+/// logged for the transfer. Retries if an election replaces the far member first.
 async fn undo_move_leader(cluster: &Cluster) -> String {
     for _ in 0..5 {
         cluster.transfer_leadership_to(FAR).await;
@@ -112,10 +117,10 @@ async fn check_rolling_restart(near_binary: &Path) {
     let lease = HeldLease::grant(&cluster).await;
     undo_move_leader(&cluster).await;
     for near in NEAR {
-        // This ends its pause.
+        // The restart clears the far member's pause between transfer attempts.
         restart(&mut cluster, FAR).await;
         cluster.transfer_leadership_to(near).await;
-        // The new leader gets the reports of its followers.
+        // During this write, the new leader learns from its followers' responses which of them avoid leading.
         cluster.put_at(FAR, "key", "value").await;
         restart(&mut cluster, near).await;
         println!("member {} follows member {near} as the leader", cluster.leader().await);
@@ -130,7 +135,7 @@ async fn a_near_member_leads_after_each_restart() {
     check_rolling_restart(decklog_program()).await;
 }
 
-/// A leader of 0.6.0 ignores the flag, and may choose the far member.
+/// A leader that runs release 0.6.0 ignores `--avoid-leading`, and may choose the far member as its successor.
 #[tokio::test]
 async fn beside_an_earlier_release_a_near_member_leads() {
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -149,7 +154,7 @@ async fn beside_etcd_leadership_moves_only_to_decklog_members() {
     for (stopped, leader) in [(0, 1), (1, 0)] {
         cluster.stop(stopped).await;
         cluster.transfer_leadership_to(leader).await;
-        // For this read, etcd must accept a heartbeat response that reports the flag.
+        // This read succeeds only if etcd accepts a heartbeat response that reports `--avoid-leading`.
         assert_eq!(cluster.count_at(leader, "absent").await, 0);
         cluster.launch(stopped).await;
     }

@@ -1,5 +1,5 @@
-//! The continuous backup, proven by restoring it: a server starts on each restored directory, and is asked for its
-//! state. This file has the parts that the tests share.
+//! Tests of the continuous backup. They verify a backup by restoring it, starting a server on the restored directory,
+//! and reading that server's state. This file holds the shared helpers.
 
 mod clocks;
 mod copies;
@@ -42,7 +42,7 @@ const OTHER_KEY: &str = "00112233445566778899aabbccddeeff00112233445566778899aab
 const GAPS: &str = "decklog_backup_gaps_total";
 const UNSAVED: &str = "decklog_backup_unsaved_seconds";
 
-/// The place of a backup, with all that servers and tools need to reach it.
+/// A backup target (directory or S3 bucket), with the environment variables that servers and tools need to use it.
 struct Backup {
     url: String,
     variables: Vec<(OsString, OsString)>,
@@ -50,21 +50,20 @@ struct Backup {
     dir: TempDir,
 }
 
-/// The result of a command.
 #[derive(Debug)]
 struct CommandResult {
     succeeded: bool,
-    /// Both outputs.
+    /// Standard output, followed by standard error.
     text: String,
 }
 
-/// All that a backup must keep.
+/// The cluster state that a backup must preserve.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct State {
     pairs: Vec<KeyValue>,
-    /// Ids and granted TTLs.
+    /// The ID and granted TTL of each lease.
     leases: Vec<(i64, i64)>,
-    /// Names and roles.
+    /// The name and roles of each user.
     users: Vec<(String, Vec<String>)>,
 }
 
@@ -78,7 +77,7 @@ impl Backup {
         Path::new(&self.url).join(name)
     }
 
-    /// Servers and tools get a key file with this content.
+    /// Writes a key file with this content, and makes servers and tools use it.
     fn set_keys(&mut self, content: impl AsRef<[u8]>) {
         let file = self.dir.path().join("keys");
         fs::write(&file, content).expect("the file can be written");
@@ -96,14 +95,14 @@ impl Backup {
         launch
     }
 
-    /// Starts a lone member, and waits for its first base.
+    /// Starts a single-member cluster that writes this backup, and waits for its first full backup.
     async fn serve(&self, flags: &[&str]) -> Server {
         let mut server = Server::launch(self.launch(flags)).await;
         assert!(server.wait_for_log("wrote a full backup").await, "{}", server.launch.log());
         server
     }
 
-    /// Runs decklog. The word URL is replaced by that of the backup.
+    /// Runs `decklog`, replacing each argument `URL` with the backup's URL.
     async fn run(&self, args: &[&str]) -> CommandResult {
         self.run_binary(decklog_program(), args).await
     }
@@ -135,14 +134,14 @@ impl Backup {
         assert!(saved.await.is_some(), "revision {revision} is not saved: {listed}");
     }
 
-    /// Restores a lone member, and starts it without a backup.
+    /// Restores a single-member cluster from this backup, and starts it without `--backup-to`.
     async fn restored(&self, flags: &[&str]) -> Server {
         let launch = Launch::new(decklog_program(), &[]);
         self.restore_member(&launch, flags).await.succeeds_with(&["Restored "]);
         Server::launch(launch).await
     }
 
-    /// Restores the directory of a member, with its own flags.
+    /// Restores a member's data directory, using the name, path and URLs from the member's flags.
     async fn restore_member(&self, launch: &Launch, flags: &[&str]) -> CommandResult {
         let (args, mut all_flags) = (launch.args(), flags.to_vec());
         for flag in ["--name=", "--data-dir=", "--initial-cluster=", "--initial-advertise-peer-urls="] {
@@ -181,7 +180,7 @@ impl CommandResult {
         self
     }
 
-    /// The text between two others.
+    /// Returns the output between the first `before` and the next `after`.
     #[track_caller]
     fn between(&self, before: &str, after: &str) -> &str {
         let found = self.text.split_once(before).and_then(|(_, rest)| rest.split_once(after));
@@ -207,7 +206,7 @@ impl State {
         Ok(state)
     }
 
-    /// Each pair as `key=value`.
+    /// Formats each key-value pair as `key=value`.
     fn texts(&self) -> Vec<String> {
         self.pairs
             .iter()
@@ -222,7 +221,7 @@ async fn pairs_at(channel: &Channel, revision: i64) -> Result<Vec<KeyValue>, Sta
     Ok(response.into_inner().kvs.iter().map(|pair| pair.decode().expect("the pair is valid")).collect())
 }
 
-/// As `--time` takes it.
+/// Returns the current time in a format that `--time` accepts.
 fn now() -> String {
     chrono::Utc::now().to_rfc3339()
 }

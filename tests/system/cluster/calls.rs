@@ -1,4 +1,5 @@
-//! One call for every RPC. The answer becomes text without ids and other parts that differ between clusters.
+//! Sample calls for every RPC, with which `rpc_matrix.rs` compares etcd and Decklog. Each response is rendered as text,
+//! without IDs and other parts that differ between clusters.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -24,7 +25,7 @@ use tonic::{Request, Response, Status, Streaming};
 pub const LEASE: i64 = 77;
 pub const KEY: &str = "key";
 const UNKNOWN_ID: i64 = 404;
-/// Longer than any answer takes.
+/// The time limit for one call. It is longer than any response should take.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The member to call, and how to call it.
@@ -133,7 +134,7 @@ impl Target {
         request
     }
 
-    /// The answering member and its revision. Ids are left out.
+    /// Describes a response header: which member responded, and at which revision. IDs are omitted.
     fn header(&self, header: Option<pb::ResponseHeader>) -> String {
         let Some(header) = header else { return "no header".to_owned() };
         let by = if header.member_id == self.member { "itself" } else { "another" };
@@ -141,7 +142,7 @@ impl Target {
         format!("by {by}, revision {}, cluster known {known}, term known {term}", header.revision)
     }
 
-    /// Makes a call. Returns the answer as text.
+    /// Makes a call, and returns the response or error as text.
     pub async fn call(&self, call: Call) -> String {
         let response = async {
             match call {
@@ -222,7 +223,7 @@ impl Target {
     async fn call_watch(&self, start_revision: i64) -> String {
         let create = pb::WatchCreateRequest { key: KEY.into(), start_revision, ..Default::default() };
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        // The request stream stays open until the answer has come.
+        // The request stream stays open until the response has arrived.
         let requests = futures_util::StreamExt::chain(
             tokio_stream::once(request),
             tokio_stream::pending::<pb::WatchRequest>(),
@@ -382,7 +383,7 @@ fn describe<T>(response: RpcResult<T>, text: impl FnOnce(T) -> String) -> String
     }
 }
 
-/// The first answer of a stream as text.
+/// Returns the first response of a stream, or its error, as text.
 async fn describe_first<T: Debug>(
     responses: RpcResult<Streaming<T>>,
     text: impl FnOnce(T) -> String,

@@ -1,4 +1,4 @@
-//! A client that gives up while the key of its lock waits for a majority.
+//! Tests a client that cancels a Lock call while the write of its lock key is still uncommitted.
 
 use decklog::wire::etcdserverpb::LeaseGrantRequest;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
@@ -10,7 +10,8 @@ use crate::support::http_client;
 use crate::support::scrape::Scrape;
 use crate::support::until::until;
 
-/// Two members with the leases 1 and 2, and the leader, which stays in office while its follower is paused.
+/// Starts two members and grants the leases 1 and 2. Returns the cluster and its leader. The long election timeout
+/// keeps the leader from stepping down while its follower is paused.
 async fn start() -> (Cluster, usize) {
     let cluster = Cluster::start_with(2, Options::with_flags(&["--election-timeout=10000"])).await;
     let leader = cluster.leader().await;
@@ -21,7 +22,7 @@ async fn start() -> (Cluster, usize) {
     (cluster, leader)
 }
 
-/// Calls Lock with lease 1, and gives up before its write can be committed.
+/// Calls Lock with lease 1, and cancels the call before its write can be committed.
 async fn cancel_during_write(cluster: &Cluster, leader: usize) {
     let (_, port) = cluster.urls()[leader].rsplit_once(':').expect("the URL has a port");
     let scrape = || Scrape::parse(&http_client::get(port.parse().expect("a number"), "/metrics").body);
@@ -57,7 +58,8 @@ async fn a_lock_cancelled_during_its_write_stays_free() {
     assert_eq!(cluster.count_at(leader, "l/1").await, 0);
 }
 
-/// If the cancelled call wrote the key, the waiting one could no longer delete it, and would block the queue.
+/// Two Lock calls use the same lease, and therefore the same queue key. If the second, cancelled call rewrote that key,
+/// the first call could no longer delete it, and the key would block the queue.
 #[tokio::test]
 async fn a_cancelled_second_call_does_not_orphan_the_queue_key() {
     let (cluster, leader) = start().await;

@@ -1,4 +1,5 @@
-//! A member that was away gets its entries from the logs on the others' disks, when these have left their memory.
+//! Tests that a member that was down catches up from its peers' WALs once the peers no longer have the entries in
+//! memory. A *kept* segment (`*.kept`) is a WAL segment that is retained only for lagging members.
 
 use std::fs;
 use std::path::PathBuf;
@@ -21,7 +22,7 @@ fn kept_segments(cluster: &Cluster, member: usize) -> Vec<PathBuf> {
     files.flatten().map(|file| file.path()).filter(|path| path.extension() == Some("kept".as_ref())).collect()
 }
 
-/// Stops member 2, and writes until the logs of `keeping` have segments that only it needs.
+/// Kills member 2, and writes until each member in `retaining` has WAL segments that only member 2 needs.
 async fn write_without_member_2(cluster: &mut Cluster, retaining: &[usize]) -> Acknowledged {
     cluster.transfer_leadership_to(0).await;
     cluster.put_at(2, "before", "value").await;
@@ -41,7 +42,7 @@ async fn write_without_member_2(cluster: &mut Cluster, retaining: &[usize]) -> A
 async fn a_restarted_follower_sends_retained_entries_to_a_lagging_member() {
     let mut cluster = Cluster::start_with(3, Options::with_flags(&[LITTLE_MEMORY])).await;
     let acknowledged = write_without_member_2(&mut cluster, &[0, 1]).await;
-    // Only member 1 can lead then, and it knows of its kept segments only from their names.
+    // After these restarts, only member 1 can lead, and it knows its retained segments only from their file names.
     cluster.kill(0);
     cluster.kill(1);
     cluster.launch_members(&[1, 2]).await;
@@ -77,7 +78,7 @@ async fn catching_up_works_with_an_earlier_release() {
         let acknowledged = write_without_member_2(&mut cluster, retaining).await;
         cluster.launch(2).await;
         cluster.check(&acknowledged).await;
-        // A released leader has only the entries in its memory.
+        // A leader of the earlier release can send only the entries in its memory, so it may need a snapshot.
         assert!(old == 0 || !cluster.log(2).contains(SNAPSHOT), "{}", cluster.log(2));
     }
 }

@@ -1,4 +1,4 @@
-//! Clients that keep every member busy, and record their requests and answers.
+//! Clients that keep every member busy, and record their requests and responses.
 
 pub mod kv;
 pub mod leases;

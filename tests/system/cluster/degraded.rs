@@ -1,4 +1,4 @@
-//! A member whose disk is full or hangs does not lead while another one can.
+//! Tests that a degraded member, whose disk is full or stalled, does not lead while another member can.
 
 mod clients;
 mod late;
@@ -25,7 +25,8 @@ use crate::support::until::until;
 const STORE_FULL: &str = "the disk holding the store has no space";
 const WAL_FULL: &str = "the disk holding the WAL has no space";
 
-/// A cluster whose first members have small disks. The fields are dropped in this order.
+/// A cluster whose first members have small disks. The fields are dropped in declaration order, so the members stop
+/// before their disks are unmounted.
 struct SmallDiskCluster {
     cluster: Cluster,
     disks: Vec<SmallDisk>,
@@ -33,7 +34,7 @@ struct SmallDiskCluster {
 }
 
 impl SmallDiskCluster {
-    /// `flag` names the directory that is on the small disk.
+    /// Starts three members, and gives the first `count` a small disk for the directory that `flag` sets.
     async fn start(flag: &str, count: usize) -> Option<Self> {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mount =
@@ -47,7 +48,7 @@ impl SmallDiskCluster {
         Some(Self { cluster: cluster.await, disks, dir })
     }
 
-    /// Fills the disks while member 0 leads, and writes through member 2 until they are found full.
+    /// Fills the disks while member 0 leads, and writes through member 2 until each affected member logs `cause`.
     async fn fill(&self, cause: &str) -> Acknowledged {
         self.cluster.transfer_leadership_to(0).await;
         self.disks.iter().for_each(SmallDisk::fill);
@@ -57,7 +58,7 @@ impl SmallDiskCluster {
             acknowledged.extend(put(&self.cluster, 2, &key, 1 << 20).await.map(|revision| (key, revision)));
             let has_noticed = |member| self.cluster.log(member).contains(cause);
             if !has_noticed(0) {
-                // A busy machine may have elected another member, and only a leader finds its log full.
+                // A busy machine may have elected another member, and only a leader detects that its WAL is full.
                 drop(move_leader(&self.cluster, 0).await);
             }
             (0..self.disks.len()).all(has_noticed)
@@ -87,7 +88,8 @@ async fn move_leader(cluster: &Cluster, to: usize) -> Result<(), Status> {
     try_transfer(channel(&cluster.urls()[cluster.leader().await]), cluster.id(to)).await
 }
 
-/// Member 0 names its fault everywhere, and the others accept writes.
+/// Checks that member 0 reports its disk fault in its log output, `/readyz` and metrics, and that another member leads
+/// and accepts writes.
 async fn assert_replaced(cluster: &Cluster, cause: &str, labels: [&str; 2]) {
     cluster.wait_for_log(0, cause).await;
     until("another member leads", async || cluster.leader().await != 0).await;
@@ -106,7 +108,7 @@ async fn a_leader_with_a_full_store_transfers_leadership() {
     let (cluster, acknowledged) = (&small.cluster, small.fill(STORE_FULL).await);
     assert_replaced(cluster, STORE_FULL, ["store", "full"]).await;
     let is_refused = |status: Status| status.message().contains("degraded by a disk fault and cannot lead");
-    // Prevents this bug: a new leader had no report yet, and took the member for fit.
+    // Prevents this bug: a new leader had no disk health report yet, and assumed that the member was not degraded.
     until("even a new leader refuses the full member", async || {
         let other = if cluster.leader().await == 1 { 2 } else { 1 };
         cluster.transfer_leadership_to(other).await;
@@ -156,7 +158,8 @@ async fn a_full_majority_refuses_writes_but_not_deletions() {
             let request = DeleteRangeRequest { key: "key 0".into(), ..DeleteRangeRequest::default() };
             retry_until_ok(async || kv.delete_range(request.clone()).await).await;
         }
-        // The members' links run on this thread, so the probe must not wait for them.
+        // This thread forwards the traffic between the members and blocks during the probe, so exclude the check that
+        // needs that traffic.
         let is_ready = |member| get(cluster, member, "/readyz?exclude=linearizable_read").status == 200;
         until("the leader stays ready", async || is_ready(cluster.leader().await)).await;
         small.disks.iter().for_each(SmallDisk::free_space);
@@ -165,7 +168,7 @@ async fn a_full_majority_refuses_writes_but_not_deletions() {
     }
 }
 
-/// Lets a member's syncs in the folder `place` hang, until `bad_disk::end`.
+/// Makes a member's fsync calls in the directory `member/{subdir}` block until `bad_disk::end`.
 fn stall(cluster: &Cluster, member: usize, subdir: &str) {
     bad_disk::inject(cluster.work_dir(member), "hanging-sync", &format!("data/member/{subdir}"));
 }
@@ -183,7 +186,8 @@ async fn stallable_cluster_with(size: usize, flags: &[&str]) -> Option<Cluster> 
     Some(cluster.await)
 }
 
-/// Lets that disk hang on all members, until each names it everywhere, and none is sick. `disk` is its name in messages.
+/// Stalls `subdir` on all members. Checks that each reports the stall in its log output, `/readyz` and metrics, and
+/// that none becomes unhealthy and rejects clients. `disk` is the metric's label for that directory.
 async fn check_stall_of_all(size: usize, subdir: &str, disk: &str) {
     let Some(cluster) = stallable_cluster(size).await else { return };
     let cause = format!("the disk holding the {} is stalled", disk.replace("log", "WAL"));
@@ -221,7 +225,7 @@ async fn a_leader_with_a_stalled_store_transfers_leadership() {
     cluster.transfer_leadership_to(0).await;
     stall(&cluster, 0, "store");
     let mut acknowledged = Acknowledged::new();
-    // This is more than the leader's queues hold.
+    // Write more data than the leader's queues hold.
     for key in (0..24).map(|number| format!("key {number}")) {
         acknowledged.insert(key.clone(), cluster.put_at(2, key, vec![7; 1 << 20]).await);
     }

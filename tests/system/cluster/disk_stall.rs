@@ -1,4 +1,5 @@
-//! Disks that stall: `bad_disk.c` delays the syncs of one member. A leader with such a disk must not block the cluster.
+//! Tests stalled disks, for which `bad_disk.c` blocks one member's fsyncs. A leader with a stalled disk must not block
+//! the cluster.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,10 +13,10 @@ use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
 use crate::support::until::{until, wait_for_within};
 
-/// The time limit of one transfer of leadership. Another stall causes the next one.
+/// How long to wait for one leadership transfer. After that, the test stalls the disk again to trigger another.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A cluster in which the syncs of any member can be delayed.
+/// Starts a cluster in which any member's fsyncs can be blocked.
 async fn start_cluster(library: &Path) -> Cluster {
     Cluster::start_customized(3, Options::default(), |_, launch| {
         launch.variables = bad_disk::variables(library, launch.folder.path());
@@ -31,7 +32,7 @@ fn end_stall(cluster: &Cluster, member: usize) {
     bad_disk::clear(cluster.work_dir(member));
 }
 
-/// Sends a write without waiting for the answer. It makes the member flush.
+/// Sends a write, which makes the member fsync its WAL. Does not wait for the response.
 fn send_write(cluster: &Cluster, member: usize) {
     let mut client = KvClient::new(channel(&cluster.urls()[member]));
     let request = PutRequest { key: "stalled".into(), ..PutRequest::default() };
@@ -48,14 +49,14 @@ async fn a_leader_with_a_stalled_disk_is_replaced() {
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
     stall(&cluster, leader);
     send_write(&cluster, leader);
-    // The others elect a leader and continue, while the flush still waits.
+    // The two followers elect a new leader and continue, while the old leader's fsync is still blocked.
     until("the others elect another leader", async || {
         let known = cluster.status(follower).await.leader;
         known != 0 && known != cluster.id(leader)
     })
     .await;
     cluster.put_at(follower, "key", "value").await;
-    // The stalled member no longer names itself as the leader. It still takes requests that require one.
+    // The stalled member no longer reports itself as the leader, but still accepts requests with `hasleader`.
     until("the stalled leader steps down", async || cluster.status(leader).await.leader == 0).await;
     let mut request =
         Request::new(RangeRequest { key: "key".into(), serializable: true, ..Default::default() });
@@ -71,8 +72,8 @@ async fn a_leader_with_a_stalled_disk_is_replaced() {
     cluster.wait_until_equal().await;
 }
 
-/// With one member down, no other member can be elected during the stall. After it, the leader transfers its
-/// leadership.
+/// Checks that a leader transfers its leadership once its disk stall is over. One member is down, so no new leader can
+/// be elected during the stall.
 async fn check_transfer_after_stall(cluster: &mut Cluster, follower: usize, other: usize) {
     let leader = cluster.leader().await;
     let down = if leader == other { follower } else { other };

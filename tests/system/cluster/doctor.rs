@@ -1,5 +1,5 @@
-//! `decklog doctor`, with clusters of Decklog and of etcd. This file checks that healthy clusters give no finding.
-//! The others plant faults, and follow the remedies.
+//! Tests of `decklog doctor` against Decklog and etcd clusters. This file holds the shared helpers, and checks that
+//! healthy clusters produce no findings. The submodules inject faults and apply the suggested remedies.
 
 mod access;
 mod members;
@@ -23,16 +23,19 @@ use crate::support::peers::peer_or_skip;
 use crate::support::server::decklog_program;
 use crate::support::until::{LIMIT, until, until_within, wait_for};
 
-/// On a busy machine, disks really are slow, and leaders do change. These count only where a test expects them.
+/// Findings that a busy machine can cause through slow disks and leader changes. They are ignored unless a test expects
+/// them.
 const BUSY_MACHINE: [&str; 2] = ["warning disk", "warning elections"];
 
+/// The finding that every two-voter cluster gets.
 const TWO_VOTERS: &str = "warning quorum";
 
-/// The JSON of one run.
+/// The JSON output of one `decklog doctor` run.
 pub struct Report(Value);
 
 impl Report {
-    /// `words` are the endpoints, and then further flags. `None` if no endpoint answers.
+    /// Runs the doctor once. `args` holds the endpoints, followed by further flags. Returns `None` if no endpoint
+    /// responds.
     async fn fetch(args: &str) -> Option<Self> {
         let interval = if args.contains("--interval") { "" } else { "--interval=200ms" };
         let output = decklog(&format!("doctor -w json {interval} --endpoints={args}")).await;
@@ -57,8 +60,8 @@ impl Report {
         self.0["findings"].as_array().expect("a list").iter()
     }
 
-    /// Whether it has exactly these findings, such as `problem quorum`. All skipped checks count as one `skipped`.
-    /// A problem must not be reported twice.
+    /// Checks whether the report has exactly these findings, each given as level and check, such as `problem quorum`.
+    /// All skipped checks count as one `skipped`. A problem must not be reported twice.
     fn has_only(&self, expected: &[&str]) -> bool {
         let problems = self.findings().filter(|finding| finding["level"] == "problem").count();
         let kinds = self.findings().map(|finding| match finding["level"].as_str().expect("a level") {
@@ -71,7 +74,7 @@ impl Report {
             && problems == expected.iter().filter(|kind| kind.starts_with("problem")).count()
     }
 
-    /// The remedy of its only problem or warning.
+    /// Returns the remedy of the report's only problem or warning, ignoring findings about disks and elections.
     pub fn remedy(&self) -> &str {
         let is_noise = |finding: &&Value| {
             finding["level"] == "skipped"
@@ -82,7 +85,7 @@ impl Report {
         findings[0]["remedy"].as_str().expect("a remedy")
     }
 
-    /// Runs the commands of that remedy that begin with these words, as they are printed. Returns their output.
+    /// Runs the commands in the report's remedy that start with `prefix`, exactly as printed. Returns their output.
     async fn run_remedy(&self, url: &str, prefix: &str) -> String {
         let commands = self.remedy().split('`').skip(1).step_by(2);
         let commands: Vec<_> = commands.filter(|command| command.starts_with(prefix)).collect();
@@ -101,13 +104,13 @@ impl Report {
     }
 }
 
-/// Decklog, and etcd if it is installed.
+/// Returns the server binaries to test: Decklog, and etcd if it is installed.
 pub fn server_binaries() -> impl Iterator<Item = PathBuf> {
     let all = [decklog_program().to_owned()].into_iter().chain(peer_or_skip("the doctor with etcd", "etcd"));
     all.inspect(|binary| println!("with {}", binary.display()))
 }
 
-/// Repeats the doctor until it has exactly these findings.
+/// Reruns the doctor until its report has exactly these findings.
 pub async fn finds(args: &str, expected: &[&str]) -> Report {
     until_report(args, |report| report.has_only(expected)).await
 }
@@ -126,7 +129,7 @@ pub async fn decklog(args: &str) -> Output {
     run(command).await
 }
 
-/// Runs a script in the shell of an operator, who has `decklog` and `etcdctl`. Returns its output.
+/// Runs a script in a shell whose `PATH` has only `decklog` and `etcdctl`, as an operator would. Returns its output.
 async fn shell(endpoints: &str, script: &str) -> String {
     let dir = tempfile::tempdir().expect("a temporary folder");
     for name in ["decklog", "etcdctl"] {
@@ -142,7 +145,7 @@ async fn shell(endpoints: &str, script: &str) -> String {
     output.stdout_text()
 }
 
-/// Runs on another thread, because this one carries the network between the members.
+/// Runs a command on another thread, because the test's thread forwards the traffic between the members.
 async fn run(mut command: Command) -> Output {
     let output = tokio::task::spawn_blocking(move || CapturedProcess::run(&mut command, "", LIMIT));
     output.await.expect("no panic").expect("the command ends")
@@ -160,7 +163,7 @@ async fn enable_auth(url: &str) {
     }
 }
 
-/// Returns the cluster, and the URL of its first member.
+/// Starts a cluster, and waits until the doctor finds it healthy. Returns the cluster and its first member's URL.
 async fn start(binary: &Path, size: usize, flags: &[&str]) -> (Cluster, String) {
     let flags = [&["--strict-reconfig-check=false", "--bcrypt-cost=4"], flags].concat();
     let cluster =
@@ -170,7 +173,8 @@ async fn start(binary: &Path, size: usize, flags: &[&str]) -> (Cluster, String) 
     (cluster, url)
 }
 
-/// The flags that leave a place for a returning voter beside a learner. etcd 3.5 has no such flag, and gets no warning.
+/// Returns the flags that leave a learner slot free for a rejoining voter while another learner exists. etcd 3.5 has no
+/// such flag, and the doctor does not warn about it there.
 fn spare_learner_flags(binary: &Path) -> &'static [&'static str] {
     if binary == decklog_program() { &["--max-learners=2"] } else { &[] }
 }
@@ -179,7 +183,8 @@ async fn add_learner(cluster: &mut Cluster) -> usize {
     add(cluster, true).await
 }
 
-/// Returns when all members know the new one, because it may ask any of them when it joins.
+/// Adds a member without starting it, and returns its index. Waits until all members list it, because it may query any
+/// of them when it joins.
 async fn add(cluster: &mut Cluster, is_learner: bool) -> usize {
     let (added, peer_url) = cluster.prepare_member().await;
     until("the member is added", async || {
@@ -203,7 +208,8 @@ async fn restart(cluster: &mut Cluster, member: usize, flags: &[&str]) {
 async fn seven_healthy_members_give_no_finding_and_get_no_raft_entry() {
     for binary in server_binaries() {
         let (cluster, url) = start(&binary, 7, &[]).await;
-        // An election adds an entry, and may cause true findings. So the runs count only if they are all in one term.
+        // An election adds a raft entry and may cause genuine findings, so the runs count only if they are all in one
+        // term.
         until_within(3 * LIMIT, "ten runs in one term", async || {
             finds(&url, &[]).await;
             let (before, mut reports) = (cluster.status(0).await, Vec::new());
@@ -232,7 +238,7 @@ async fn seven_healthy_members_give_no_finding_and_get_no_raft_entry() {
     }
 }
 
-/// The data is in memory, so that no disk is really slow, and no finding at all is allowed.
+/// The data directories are in memory, so no disk can be slow, and the test allows no findings at all.
 #[tokio::test]
 async fn a_hundred_runs_find_nothing_in_a_healthy_cluster() {
     for binary in server_binaries() {

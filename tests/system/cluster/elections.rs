@@ -1,4 +1,4 @@
-//! Help for tests that must not fail because a busy machine causes an election.
+//! Helpers for tests that must not fail when a busy machine causes an unplanned election.
 
 use tonic::Status;
 
@@ -8,8 +8,8 @@ use crate::cluster::recorder::is_expected;
 /// With this flag, a leader outlasts a stall of some seconds. A longer timeout would gain little, because the links of
 /// a silent leader break after five seconds, and its followers then campaign at once.
 ///
-/// The first election stays quick: members of Decklog campaign when they reach each other, and those of etcd skip the
-/// fixed part of the timeout. But requests time out only after 15 s, and the shortest lease has 8 s.
+/// The first election stays quick: Decklog members campaign as soon as they reach each other, and etcd members skip the
+/// fixed part of the timeout. However, requests time out only after 15 s, and the minimum lease TTL is 8 s.
 pub const STEADY: &str = "--election-timeout=5000";
 
 impl Options {
@@ -21,13 +21,14 @@ impl Options {
 }
 
 impl Cluster {
-    /// For a test that relies on its leader, or has requests that it cannot repeat.
+    /// Starts a cluster with a long election timeout, for a test that relies on a stable leader or cannot retry its
+    /// requests.
     pub async fn start_steady(size: usize) -> Self {
         Self::start_with(size, Options::default().steady()).await
     }
 }
 
-/// Whether an election or a stall can cause this error. The request may have had its effect.
+/// Returns whether an election or a stall can cause this error. The request may still have taken effect.
 pub fn is_interrupted(status: &Status) -> bool {
     let text = status.message();
     let has_timed_out = text.starts_with("etcdserver: request timed out") && is_expected(status);

@@ -1,5 +1,5 @@
-//! Members that return with an empty data directory. The others refuse them under their old id. With one flag they
-//! rejoin under a new id.
+//! Tests members that restart with an empty data directory. Their peers reject them under their old ID. With
+//! `--rejoin`, they join under a new ID.
 
 use decklog::wire::etcdserverpb as pb;
 
@@ -23,7 +23,8 @@ fn count_voters(members: &[pb::Member]) -> usize {
 }
 
 /// Members 0 and 1 acknowledge writes that member 2 has not seen. Then member 1 loses its data, and must not form a
-/// quorum with member 2. It can start, because member 0 is down. But member 2 has met it before, and ignores its vote.
+/// quorum with member 2. Member 1 can start, because member 0 is down. But member 2 knows its previous incarnation (the
+/// random ID of its data directory), and ignores its vote.
 #[tokio::test]
 async fn a_voter_without_data_cannot_vote() {
     let mut cluster = Cluster::start(3).await;
@@ -39,7 +40,8 @@ async fn a_voter_without_data_cannot_vote() {
     let log = cluster.wait_for_failure(1, restarted).await;
     assert!(log.contains(DATA_LOST), "the start did not report the lost data: {log}");
     drop(other);
-    // Its next start fails, too. So does a start with an empty directory while the other members are reachable.
+    // Member 1 also fails when it is restarted, and when it starts with an empty directory while its peers are
+    // reachable.
     cluster.launch_members(&[0, 2]).await;
     let log = cluster.start_until_failure(1).await;
     assert!(log.contains(DATA_LOST), "the start did not report the lost data: {log}");
@@ -50,7 +52,8 @@ async fn a_voter_without_data_cannot_vote() {
     cluster.check_members(&[0, 2], &acknowledged).await;
 }
 
-/// The member rejoins and is promoted with two flags. They have no effect at later starts.
+/// With `--rejoin` and `--promote-when-ready`, the member rejoins and is promoted. The flags have no effect at later
+/// restarts.
 #[tokio::test]
 async fn a_voter_without_data_can_rejoin() {
     let mut cluster = Cluster::start(3).await;
@@ -73,7 +76,8 @@ async fn a_voter_without_data_can_rejoin() {
     check_write_and_read(&cluster, 0, 2).await;
 }
 
-/// The directory has lost only its identity, or the log has no place.
+/// `--rejoin` must fail without changing the membership if the data directory lacks only its identity file, or if the
+/// WAL directory cannot be created.
 #[tokio::test]
 async fn rejoining_checks_the_directory_first() {
     let mut cluster = Cluster::start(3).await;
@@ -94,7 +98,7 @@ async fn rejoining_checks_the_directory_first() {
     assert_eq!(ids(&cluster).await, before);
 }
 
-/// A member cannot rejoin without another member to ask.
+/// A member cannot rejoin if no peer is reachable.
 #[tokio::test]
 async fn rejoining_needs_another_member() {
     let mut cluster = Cluster::start(3).await;
@@ -107,7 +111,7 @@ async fn rejoining_needs_another_member() {
     assert!(!cluster.data_dir(0).exists(), "the failed start created a data directory");
 }
 
-/// The only member that can answer is frozen until the first question has timed out.
+/// The only existing member is frozen until the joining member's first request has timed out.
 #[tokio::test]
 async fn joining_waits_for_a_slow_member() {
     for flag in ["--initial-cluster-state=existing", "--rejoin"] {

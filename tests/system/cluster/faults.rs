@@ -1,4 +1,5 @@
-//! Faults for a cluster of three under load. Each one ends: afterwards all members run and the network is sound.
+//! Faults to inject into a three-member cluster under load. Each fault is temporary: afterwards, all members run and
+//! the network works.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ pub enum Fault {
     KillLeader,
     KillAll,
     Pause,
-    /// Long enough to elect another leader.
+    /// The leader is paused for long enough that another leader is elected.
     PauseLeader,
     Stop,
     RollingRestart,
@@ -52,9 +53,9 @@ pub enum Fault {
     /// A member is killed while it is isolated. The others keep half-open connections.
     KillIsolated,
     FullDisk,
-    /// A member loses its data. It is removed and added again, as operators do it.
+    /// A member loses its data. It is removed and added again, as an operator would do.
     LoseData,
-    /// A running member is removed. A new one takes its place, first as a learner.
+    /// A running member is removed, and replaced by a new member that joins as a learner.
     Replace,
 }
 
@@ -212,7 +213,7 @@ async fn kill_isolated(cluster: &mut Cluster, member: usize, time: Duration) {
     let (one, other) = ((member + 1) % MEMBERS, (member + 2) % MEMBERS);
     cut(cluster, &[(member, one), (member, other)], Cut::BothWays, time).await;
     cluster.kill(member);
-    // The old connections stay half-open, and the member returns to a sound network.
+    // The old connections stay half-open, and the member restarts on a working network.
     cluster.network.make_half_open(member, one);
     cluster.network.make_half_open(member, other);
     cluster.network.heal();
@@ -237,7 +238,7 @@ async fn replace_lost_data(cluster: &mut Cluster, member: usize) {
     cluster.launch(member).await;
 }
 
-/// Removes a running member. A new one without data takes its place, first as a learner.
+/// Removes a running member, and replaces it with an empty member that joins as a learner and is then promoted.
 pub async fn replace_member(cluster: &mut Cluster, member: usize) {
     let url = cluster.peer_url(member);
     remove_member(cluster, member).await;
@@ -248,7 +249,7 @@ pub async fn replace_member(cluster: &mut Cluster, member: usize) {
     let id = cluster.id(member);
     retry_at_other_members(cluster, member, async |mut client| {
         match client.member_promote(pb::MemberPromoteRequest { id }).await {
-            // An earlier request promoted the member, but its answer was lost.
+            // An earlier request promoted the member, but its response was lost.
             Err(status) if status.message().contains("can only promote a learner member") => {
                 if status.message().contains("in sync") { Err(status) } else { Ok(()) }
             }
@@ -280,7 +281,8 @@ async fn add_member(cluster: &Cluster, member: usize, url: &str, is_learner: boo
     .await;
 }
 
-/// Asks the other members in turn until one succeeds. Each may just have lost its leader.
+/// Sends a request alternately to the two members other than `member`, until it succeeds. Either of them may just have
+/// lost its leader.
 async fn retry_at_other_members(
     cluster: &Cluster,
     member: usize,

@@ -17,11 +17,13 @@ use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::wait_for;
 
 const FORCE_NEW_CLUSTER: &str = "--force-new-cluster";
-/// The store is written only when the member stops in order. Until then, the removal of the others is unfinished.
+/// With this flag, the store is written only at a clean shutdown. Until then, it still lists the members that
+/// `--force-new-cluster` has removed.
 const SLOW_STORE: &str = "--backend-batch-interval=1h";
 
-/// The removal of the others may be interrupted at any moment, and starts again. The log remembers it, so a start
-/// without the flag completes it. Removed members cannot return, and new ones can join.
+/// The removal of the other members may be interrupted at any point, and then starts again. The WAL records the
+/// removal, so a restart without `--force-new-cluster` completes it. Removed members cannot return, and new members can
+/// join.
 #[tokio::test]
 async fn one_of_three_voters_continues_alone() {
     let mut random = SmallRng::seed_from_u64(seed());
@@ -64,7 +66,7 @@ async fn one_of_three_voters_continues_alone() {
     check_write_and_read(&cluster, member, 0).await;
 }
 
-/// Prevents this bug: the forced member told the others that they were removed, and they ended.
+/// Regression test: the member with `--force-new-cluster` notified its peers that they were removed, and they exited.
 #[tokio::test]
 async fn a_majority_survives_forced_recovery_of_one_member() {
     let mut cluster = Cluster::start_with(3, Options::without_reconfig_check(0)).await;
@@ -78,7 +80,7 @@ async fn a_majority_survives_forced_recovery_of_one_member() {
     cluster.stop(2).await;
     cluster.launch(2).await;
     check_write_and_read(&cluster, 1, 2).await;
-    // Follows the advice in the log.
+    // Recover member 0 as its peers' log output advises: wipe it and let it rejoin.
     cluster.kill(0);
     cluster.delete_data(0);
     cluster.remove_flags(0, 1);
@@ -109,8 +111,8 @@ async fn a_learner_continues_alone() {
     put_several(&cluster, member, "alone", &mut acknowledged).await;
 }
 
-/// One voter, and a second one that was added but never started. The same steps must leave the same members in etcd and
-/// Decklog.
+/// The cluster has one running voter, and a second voter that was added but never started. `--force-new-cluster` must
+/// leave the same member list in etcd and Decklog.
 #[tokio::test]
 async fn a_forced_new_cluster_has_the_members_of_etcd() {
     let etcd = peer_or_skip("a_forced_new_cluster_has_the_members_of_etcd", "etcd");
@@ -137,7 +139,7 @@ async fn a_forced_new_cluster_has_the_members_of_etcd() {
     }
 }
 
-/// The ids of the cluster and the member, and the member list once it has all names.
+/// Waits until all members have published their names. Returns the cluster ID, the member ID and the member list.
 async fn members(server: &Server) -> (u64, u64, Vec<pb::Member>) {
     let members = wait_for(async || {
         let request = pb::MemberListRequest { linearizable: true };

@@ -1,4 +1,5 @@
-//! A member whose disk is full. The others continue. The member looks dead to clients until there is space again.
+//! Tests a member whose disk is full. The other members continue. To clients, the member appears to be down until it
+//! has free space again.
 
 use std::error::Error;
 
@@ -18,7 +19,7 @@ const FULL_MEMBER: usize = 0;
 const OTHER_MEMBER: usize = 1;
 const THIRD_MEMBER: usize = 2;
 const VALUE_BYTES: usize = 1 << 20;
-/// More than the small disk holds.
+/// More large writes than fit on the small disk.
 const MAX_WRITES: usize = 400;
 
 async fn put_large(cluster: &Cluster, member: usize) -> Result<(), Status> {
@@ -84,7 +85,7 @@ async fn a_member_recovers_from_a_full_disk() {
     }
     wait_for_refusal(&cluster).await;
     free_space(&cluster).await;
-    // The member with the full disk leads. It hands over, and then refuses its own clients.
+    // The member with the full disk leads. It transfers its leadership, and then rejects its clients.
     cluster.transfer_leadership_to(FULL_MEMBER).await;
     fill(&cluster, FULL_MEMBER).await;
     wait_for_refusal(&cluster).await;
@@ -94,7 +95,8 @@ async fn a_member_recovers_from_a_full_disk() {
     cluster.wait_until_equal().await;
 }
 
-/// The frozen member's last report counts for an election timeout. Meanwhile, only the full member commits writes.
+/// The leader relies on the frozen follower's last disk health report for one election timeout. During that time,
+/// writes can commit only through the follower with the full disk.
 #[tokio::test]
 async fn deletions_commit_while_one_follower_is_frozen_and_the_other_is_full() {
     let flags = ["--election-timeout=3000"];
@@ -141,7 +143,8 @@ async fn a_leadership_transfer_to_a_dead_member_takes_no_disk_space() {
     assert!(bytes <= 3 * (16 << 20), "the spare segments take {bytes} bytes");
 }
 
-/// The old store has 30 MiB of dead bytes, which are too few for its cleaner. The snapshot fits only without them.
+/// The old store has 30 MiB of dead bytes, too few for the cleaner to reclaim. The snapshot fits only after a
+/// defragmentation has freed them.
 #[tokio::test]
 async fn a_member_without_space_for_a_snapshot_logs_a_working_remedy() {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -160,7 +163,7 @@ async fn a_member_without_space_for_a_snapshot_logs_a_working_remedy() {
     ctl(&cluster.urls()[FULL_MEMBER], &format!("compaction --physical {revision}")).await;
     cluster.stop(FULL_MEMBER).await;
     disk.fill_except(96 << 20);
-    // After a compaction, the stores have all entries, so the logs can be cut.
+    // After a compaction, the stores have all entries, so the raft logs can be truncated.
     for _ in 0..2 {
         for _ in 0..20 {
             revision = cluster.put_at(OTHER_MEMBER, "small", "value").await;

@@ -1,5 +1,5 @@
-//! An isolated leader acknowledges no write and answers no linearizable read. Its clients get etcd's errors within
-//! etcd's time limits. The other members elect a new leader and continue.
+//! Tests that an isolated leader acknowledges no write and serves no linearizable read. Its clients get etcd's errors
+//! within etcd's time limits. The other members elect a new leader and continue.
 
 mod tools;
 
@@ -91,13 +91,13 @@ async fn check_isolated_leader(blocked: Blocked) {
             "{blocked:?}: unexpected error {error}"
         );
     }
-    // The others continue, and the isolated member still answers serializable reads.
+    // The majority continues, and the isolated member still serves serializable reads.
     let new_leader = cluster.leader_among(&[follower, other]).await;
     assert_ne!(new_leader, leader);
     let after = cluster.put_at(follower, "after", "after").await;
     assert!(after > before);
     assert_eq!(cluster.count_at(other, "after").await, 1);
-    // A member that still hears the new leader learns that it is behind, and sends its clients away.
+    // A member that still receives the new leader's messages learns that it lags, and rejects its clients.
     if !matches!(blocked, Blocked::Outgoing) {
         assert_eq!(count(&cluster, leader, "before", true).await.expect("the read succeeds"), 1);
         assert_eq!(count(&cluster, leader, "after", true).await.expect("the read succeeds"), 0);
@@ -122,8 +122,8 @@ async fn an_isolated_leader_refuses_linearizable_requests() {
     );
 }
 
-/// Requests with `hasleader` fail at once. Streams with `hasleader` end after some election timeouts, and other streams
-/// stay open. The same holds for etcd.
+/// Without a leader, requests with `hasleader` fail at once. Streams with `hasleader` are closed after a few election
+/// timeouts, and other streams stay open. etcd behaves in the same way.
 #[tokio::test]
 async fn requests_that_require_a_leader_fail_without_one() {
     let etcd = peer_or_skip("requests_that_require_a_leader_fail_without_one", "etcd");
@@ -166,7 +166,7 @@ async fn check_without_leader(cluster: Cluster) {
     for status in refused.map(|result| result.expect_err("the request is refused without a leader")) {
         assert_eq!((status.code(), status.message()), (Code::Unavailable, NO_LEADER));
     }
-    // The other watch is still open, and delivers events.
+    // The watch without `hasleader` is still open, and delivers events.
     cluster.network.heal();
     cluster.put_at((leader + 1) % 3, "k", "v").await;
     let response = tokio::time::timeout(LIMIT, plain_watch.message())
@@ -202,7 +202,7 @@ async fn watch(
 }
 
 impl Cluster {
-    /// The leader that the first of these members knows, once it is one of them.
+    /// Waits until `members[0]` reports one of `members` as the leader, and returns that leader.
     async fn leader_among(&self, members: &[usize]) -> usize {
         let leader = wait_for(async || {
             let leader = self.leader_known_to(members[0]).await;

@@ -1,5 +1,6 @@
-//! Users and downgrades at members that learned the member list from a snapshot. These requests need the release of
-//! every member. Prevents this bug: the release of a member was not noted if it connected before the list was known.
+//! Tests user management and downgrades at members that learned the member list from a snapshot. For these requests, a
+//! member must know the release of every peer. Regression tests: a peer's release was not recorded if the peer
+//! connected before the member list was known.
 
 use decklog::wire::authpb::UserAddOptions;
 use decklog::wire::etcdserverpb::auth_client::AuthClient;
@@ -18,7 +19,8 @@ enum Feature {
     Downgrade,
 }
 
-/// Only the first use of a feature asks for the releases, so each needs its own cluster.
+/// Checks each feature on a separate cluster, because the members' releases are checked only at the first use of a
+/// feature.
 async fn for_each_feature(start: impl AsyncFn() -> (Cluster, usize)) {
     let check = async |feature| {
         let (cluster, member) = start().await;
@@ -86,7 +88,8 @@ async fn a_lagging_member_accepts_users_and_downgrades() {
         let (member, url) = cluster.prepare_member().await;
         add_despite_elections(&cluster, 0, &url, true).await.expect("the member is added");
         cluster.launch(member).await;
-        // A stop flushes the store. The log then drops its entries.
+        // A clean shutdown flushes the store, after which the raft log drops its entries. Member 2 then needs a
+        // snapshot.
         for restarted in [0, 1] {
             cluster.stop(restarted).await;
             cluster.launch(restarted).await;

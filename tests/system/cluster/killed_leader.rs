@@ -1,4 +1,5 @@
-//! The followers of a killed leader notice its broken connections, and elect another before the election timeout.
+//! Tests that the followers of a killed leader notice its broken connections, and elect a new leader before the
+//! election timeout.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! `--max-request-bytes` limits only requests of a member's own clients. The others log, send and read a larger value,
-//! whatever their own limits are. The same holds for etcd.
+//! Tests large values, in Decklog and in etcd. `--max-request-bytes` limits only the requests of a member's own
+//! clients. Its peers persist, send and read a larger value regardless of their own limits.
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
@@ -25,7 +25,8 @@ async fn put(cluster: &Cluster, member: usize, key: &'static str, bytes: usize) 
     .await;
 }
 
-/// Prevents this bug: members refused such a message again and again, and no client could write.
+/// Regression test: members kept rejecting a peer message that exceeded their own request limit, and no client could
+/// write.
 #[tokio::test]
 async fn members_accept_large_values_from_each_other() {
     let etcd = peer_or_skip("members_accept_large_values_from_each_other", "etcd");
@@ -42,12 +43,12 @@ async fn members_accept_large_values_from_each_other() {
         cluster.transfer_leadership_to(1).await;
         put(&cluster, 0, "by a follower", LARGE_BYTES).await;
         cluster.wait_until_equal().await;
-        // The members read the values from their logs.
+        // After a crash, the members read the large values from their WALs.
         for member in 0..3 {
             cluster.kill(member);
             cluster.launch(member).await;
         }
-        // A new member receives them in a snapshot.
+        // A new member receives the large values in a snapshot.
         let (member, url) = cluster.prepare_member().await;
         retry_while_unhealthy(async || add_despite_elections(&cluster, 1, &url, false).await).await;
         cluster.launch(member).await;
@@ -55,7 +56,8 @@ async fn members_accept_large_values_from_each_other() {
     }
 }
 
-/// Prevents this bug: heartbeats waited behind the value. The others elected a new leader, and the value was lost.
+/// Regression test: heartbeats were queued behind a large value. The followers elected a new leader, and the value was
+/// lost.
 #[tokio::test]
 async fn a_large_value_does_not_cause_an_election() {
     let etcd = peer_or_skip("a_large_value_does_not_cause_an_election", "etcd");

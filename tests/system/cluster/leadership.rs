@@ -1,4 +1,4 @@
-//! Transfers of leadership and promotions under difficult conditions. Every expectation holds for etcd, too.
+//! Tests leadership transfers and learner promotions under difficult conditions. Every expectation also holds for etcd.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::support::until::until;
 
 /// A transfer takes some milliseconds, and raft gives one up after a second.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
-/// With these timeouts, the server gives up other requests after 6 s.
+/// With these flags, requests other than MoveLeader time out after 6 s.
 const SHORT_TIMEOUTS: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=500"];
 const LONG_WAIT: Duration = Duration::from_secs(7);
 /// A leader without a quorum leads for this time, also on a busy machine.
@@ -36,7 +36,8 @@ async fn start_clusters(test: &str, size: usize, flags: &[&str]) -> Vec<Cluster>
     futures_util::future::join_all(binaries.map(start)).await
 }
 
-/// Prevents this bug: the next leader still had to apply the change, ignored the transfer, and got no second request.
+/// Regression test: the transfer target had not yet applied the membership change, so it ignored the transfer, and the
+/// request was not resent.
 #[tokio::test]
 async fn leadership_can_move_right_after_a_membership_change() {
     let test = "leadership_can_move_right_after_a_membership_change";
@@ -58,7 +59,8 @@ async fn leadership_can_move_right_after_a_membership_change() {
     }
 }
 
-/// Returns false if an election came between, because the answer then proves nothing.
+/// Checks that a transfer to the current leader succeeds at once. Returns `false` if an election intervened, because
+/// the response then proves nothing.
 async fn transfer_to_itself(cluster: &Cluster) -> bool {
     let leader = cluster.leader().await;
     let term = cluster.term(leader).await;
@@ -73,7 +75,8 @@ async fn transfer_to_itself(cluster: &Cluster) -> bool {
     true
 }
 
-/// Changes a follower, and transfers the leadership to it at once.
+/// Sends a MemberUpdate for a follower, and immediately transfers the leadership to it. Returns whether the transfer
+/// succeeded.
 async fn update_and_transfer(cluster: &Cluster) -> bool {
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
@@ -104,7 +107,7 @@ async fn move_leader_waits_until_the_client_gives_up() {
     }
 }
 
-/// Prevents this bug: a voter that had never started was promoted. The cluster then had no quorum.
+/// Regression test: a voter that had never started was promoted. The cluster then had no quorum.
 #[tokio::test]
 async fn an_unstarted_voter_cannot_be_promoted() {
     for cluster in start_clusters("an_unstarted_voter_cannot_be_promoted", 1, &[LONG_ELECTION_TIMEOUT]).await
@@ -116,7 +119,7 @@ async fn an_unstarted_voter_cannot_be_promoted() {
             .map(|member| member.id)
             .find(|id| *id != cluster.id(0))
             .expect("the new member is listed");
-        // The first member must still lead at this moment.
+        // Member 0 has lost its quorum, but must still be the leader when this request arrives.
         let refused = cluster_client(&cluster, 0).member_promote(pb::MemberPromoteRequest { id }).await;
         let text = "etcdserver: can only promote a learner member which is in sync with leader";
         assert_eq!(refused.expect_err("a member without a log is not promoted").message(), text);

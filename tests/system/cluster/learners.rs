@@ -1,4 +1,4 @@
-//! The answers of a learner that depend on the client, or that differ from etcd's.
+//! Tests the responses of a learner that depend on the client's version, or that differ from etcd's.
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;

@@ -1,4 +1,4 @@
-//! Streams of lease renewals, among distant members and while the leader changes.
+//! Tests LeaseKeepAlive streams with high latency between the members, and across leader changes.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -57,7 +57,7 @@ pub fn delay_all_links(cluster: &Cluster, delay: Duration) {
     }
 }
 
-/// One round trip for each renewal would take minutes.
+/// Renewals on one stream must be batched, because a separate round trip between members for each would take minutes.
 #[tokio::test]
 async fn renewals_on_one_stream_share_their_round_trips() {
     let cluster = Cluster::start(3).await;

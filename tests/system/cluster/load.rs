@@ -1,4 +1,5 @@
-//! The load of a run: clients of every kind at every member. They start together and end in order.
+//! The client load for one test run: key-value, lease and watch clients at every member. All clients start together and
+//! are shut down gracefully.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +39,7 @@ impl Load {
         Self::start_at(cluster.urls(), seed)
     }
 
-    /// Each URL counts as a member.
+    /// Starts the clients at the given URLs. The recorded history treats each URL as one member.
     pub fn start_at(urls: &[String], seed: u64) -> Self {
         let last_revision = Arc::new(AtomicI64::new(i64::MAX));
         let recorder = Arc::new(Recorder::new(urls.len()));
@@ -105,7 +106,8 @@ impl Load {
         assert!(is_met.is_some(), "{failure}: {}", self.recorder);
     }
 
-    /// Ends all clients, reads all keys from each member, and waits until the watchers have all events.
+    /// Stops all clients, reads all keys from each member, and waits until the watchers have all events. Returns the
+    /// recorded history.
     pub async fn finish(mut self, cluster: &Cluster) -> History {
         self.recorder.stop();
         while let Some(ended) = self.clients.join_next().await {
@@ -126,7 +128,7 @@ impl Load {
         self.recorder.take_history()
     }
 
-    /// Reads all keys from a member. Returns the revision of the answer.
+    /// Reads all keys from a member. Returns the revision of the response.
     async fn read_all_keys(&self, member: usize, url: &str) -> i64 {
         let caller = Caller { client: FIRST_FINAL_READER + member as u64, member };
         let pb::WatchCreateRequest { key, range_end, .. } = all_changes();

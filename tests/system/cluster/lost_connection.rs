@@ -1,5 +1,5 @@
-//! A write whose connection to the leader breaks. The write may or may not have taken effect, and the client's error
-//! names the cause.
+//! Tests a forwarded write during which the follower's connection to the leader breaks. The write may or may not have
+//! taken effect, and the client's error states the cause.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::cluster::members::{Cluster, Options, channel};
 const MARKER: &str = "what-the-connection-breaks-on";
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Forwards connections to a port. A connection ends when the marker arrives on it.
+/// Forwards connections to `port`, and closes each connection on which `MARKER` arrives.
 async fn forward_connections(listener: TcpListener, port: u16) {
     while let Ok((client, _)) = listener.accept().await {
         tokio::spawn(async move {

@@ -1,4 +1,4 @@
-//! Members that lost all or part of their store, and restore it from the others.
+//! Tests members that lose all or part of their store, and restore it from their peers.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -26,10 +26,10 @@ type StoreLoss = fn(&Path);
 const INTERRUPTIONS: usize = 12;
 const MAX_DELAY: Duration = Duration::from_millis(800);
 const STORE_LOST: &str = "the store is lost";
-/// Logged after the store is restored.
+/// A log message that appears only after the store has been restored.
 const STORE_RESTORED: &str = "opened the WAL";
 
-/// The log then drops the entries that the store has.
+/// With this flag, the raft log drops entries as soon as the store has them.
 const NO_CATCH_UP: &str = "--snapshot-catchup-entries=1";
 
 /// Writes through one member until the write is acknowledged. Records its revision.
@@ -44,7 +44,8 @@ pub async fn put_several(cluster: &Cluster, member: usize, name: &str, acknowled
     }
 }
 
-/// Writes large values until all members have cut their logs. Only the stores then have the first entries.
+/// Writes large values until all members have truncated their WALs. After that, only the stores contain the first
+/// writes.
 async fn write_until_logs_are_truncated(cluster: &Cluster, acknowledged: &mut Acknowledged) {
     let first_segment = |member: usize| cluster.data_dir(member).join("member/wal/0000000000000001.wal");
     let truncated = tokio::time::timeout(LIMIT, async {
@@ -104,8 +105,8 @@ fn damage_values(store: &Path) {
     assert!(damaged > 0, "{} has no page with only value bytes", store.display());
 }
 
-/// A member restores its store from the others, however little is left of it. It then has all acknowledged writes, and
-/// counts in the quorum again.
+/// A member restores its store from its peers, however little of the store is left. It then has all acknowledged
+/// writes, and counts towards the quorum again.
 #[tokio::test]
 async fn a_lost_store_is_restored_from_other_members() {
     let mut cluster = Cluster::start_with(3, Options::with_flags(&[NO_CATCH_UP])).await;
@@ -135,8 +136,8 @@ async fn a_lost_store_is_restored_from_other_members() {
     cluster.check(&acknowledged).await;
 }
 
-/// A start does not read the values. The running process finds the damage and ends, and the next start restores the
-/// store.
+/// Startup does not read the values. The running process finds the corruption and exits, and the next startup restores
+/// the store.
 #[tokio::test]
 async fn a_damaged_value_is_found_and_repaired() {
     const LENGTH: usize = 2000;
@@ -166,7 +167,8 @@ async fn a_damaged_value_is_found_and_repaired() {
     cluster.check(&acknowledged).await;
 }
 
-/// The member that lost its store is needed for a quorum. The other one sends its snapshot without a leader.
+/// The member that lost its store is needed for a quorum, so the only other running member must send a snapshot
+/// although there is no leader.
 #[tokio::test]
 async fn a_lost_store_is_restored_without_a_leader() {
     let mut cluster = Cluster::start_with(3, Options::with_flags(&[NO_CATCH_UP])).await;
@@ -183,8 +185,8 @@ async fn a_lost_store_is_restored_without_a_leader() {
     cluster.check(&acknowledged).await;
 }
 
-/// The restore is interrupted again and again, at random moments. After a complete one the store is lost again, and the
-/// next interruption comes sooner.
+/// The restore is interrupted repeatedly, at random times. Whenever a restore completes, the test destroys the store
+/// again and interrupts the next restore sooner.
 #[tokio::test]
 async fn an_interrupted_restore_starts_again() {
     let mut random = SmallRng::seed_from_u64(seed());
@@ -236,7 +238,8 @@ async fn an_unreadable_store_is_replaced() {
     cluster.check(&acknowledged).await;
 }
 
-/// If the majority set its stores aside after a common fault, no member could send a snapshot.
+/// A member keeps its corrupt store until a peer can supply a recent enough snapshot. If a majority moved their stores
+/// aside after a shared fault, no member could send a snapshot.
 #[tokio::test]
 async fn a_store_is_kept_until_another_can_replace_it() {
     let mut cluster = Cluster::start_with(3, Options::with_flags(&[NO_CATCH_UP])).await;

@@ -1,4 +1,5 @@
-//! A cluster whose members are real processes. The members are numbered from 0.
+//! The harness for cluster tests: starts, stops and queries members that are real processes. The members are numbered
+//! from 0.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -21,9 +22,10 @@ use crate::support::small_disk::SmallDisk;
 use crate::support::transfers::try_transfer;
 use crate::support::until::{until, wait_for};
 
-/// A request without an answer is repeated after this time. It may have gone to a lost leader.
+/// A request that has no response after this time is retried, because it may have been forwarded to a leader that has
+/// failed.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Enough for the two segments that the log keeps ready, and for the store.
+/// Enough for the store and for the two spare segments that the WAL preallocates.
 const SMALL_DISK_MEBIBYTES: u32 = 200;
 const SPACE_AGAIN: &str = "there is space on the disk again";
 
@@ -36,7 +38,7 @@ pub struct Cluster {
     initial_cluster: Vec<String>,
     /// The network between the members.
     pub network: Network,
-    /// The program and the flags of members that join later.
+    /// The binary that members run if they join later. They also get `flags`.
     binary: PathBuf,
     flags: Vec<String>,
     /// Each disk is dropped before the directory in which it is mounted.
@@ -48,7 +50,7 @@ pub type Acknowledged = BTreeMap<String, i64>;
 
 /// The settings of a cluster.
 pub struct Options {
-    /// Decklog, or another program with etcd's flags.
+    /// The server binary: Decklog, or another server that accepts etcd's flags.
     pub binary: PathBuf,
     /// The seed of random network faults.
     pub seed: u64,
@@ -62,7 +64,8 @@ impl Options {
         Self { flags: flags.iter().map(ToString::to_string).collect(), ..Self::default() }
     }
 
-    /// Members can be replaced before their connections count as healthy.
+    /// Returns options that disable the strict reconfiguration check, so members can be replaced before their
+    /// connections count as healthy.
     pub fn without_reconfig_check(seed: u64) -> Self {
         Self { seed, ..Self::with_flags(&["--strict-reconfig-check=false"]) }
     }
@@ -95,7 +98,7 @@ impl Cluster {
         cluster
     }
 
-    /// Like `start_customized`, but all members are still stopped.
+    /// Configures a cluster without starting its members. `customize` can change each member's settings.
     pub async fn prepare(
         size: usize,
         options: Options,
@@ -136,7 +139,8 @@ impl Cluster {
         }
     }
 
-    /// Adds the settings of a member. The others reach it through its port in the network.
+    /// Configures another member, and opens the proxy port through which its peers reach it. Returns its number and its
+    /// peer URL.
     async fn add_member(&mut self, binary: &Path, flags: &[String]) -> (usize, String) {
         let member = self.launches.len();
         let mut launch = Launch::new(binary, &[]);
@@ -207,7 +211,7 @@ impl Cluster {
         self.launches[member] = Some(self.servers[member].take().expect("the member runs").kill());
     }
 
-    /// Restarts a member with another program. Returns the previous one.
+    /// Kills a member and restarts it with another binary. Returns the previous binary.
     pub async fn replace_binary(&mut self, member: usize, binary: &Path) -> PathBuf {
         self.kill(member);
         let before = std::mem::replace(&mut self.launch_of_stopped(member).program, binary.to_owned());
@@ -220,7 +224,7 @@ impl Cluster {
         self.launches[member].as_mut().expect("the member is stopped")
     }
 
-    /// Whether a member has ended by itself. It can then be started again.
+    /// Returns whether a member is stopped or has exited by itself. In either case, it can be launched again.
     pub fn has_exited(&mut self, member: usize) -> bool {
         let Some(server) = self.servers[member].as_mut() else { return true };
         let exit = server.exit_report();
@@ -236,7 +240,7 @@ impl Cluster {
         self.disks.get(&member).map(|(disk, _)| disk)
     }
 
-    /// Whether the last report of a member is that its disk is full.
+    /// Returns whether a member's log output last reported its disk as full.
     pub fn is_disk_full(&self, member: usize) -> bool {
         let log = self.log(member);
         let newest = |text| log.rfind(text).map_or(0, |at| at + 1);
@@ -255,7 +259,7 @@ impl Cluster {
         self.disk(member).map_or(default, |disk| disk.path.join("data"))
     }
 
-    /// The log output of a member since its start.
+    /// Returns a member's log output since it was last started.
     pub fn log(&self, member: usize) -> String {
         self.launch_of(member).log()
     }
@@ -277,7 +281,7 @@ impl Cluster {
         fs::remove_dir_all(self.data_dir(member)).expect("the data directory is removed");
     }
 
-    /// Waits until a spawned member fails. Returns its log.
+    /// Waits until a spawned member exits with code 1. Returns its log output.
     pub async fn wait_for_failure(&self, member: usize, mut process: Process) -> String {
         let status = process.ended().await;
         let log = self.log(member);
@@ -285,18 +289,19 @@ impl Cluster {
         log
     }
 
-    /// Waits until the log has a text.
+    /// Waits until a member's log output contains `text`.
     pub async fn wait_for_log(&self, member: usize, text: &str) {
         self.wait_for_any_log_text(member, &[text]).await;
     }
 
-    /// Waits until the log has one of these texts.
+    /// Waits until a member's log output contains one of `texts`.
     async fn wait_for_any_log_text(&self, member: usize, texts: &[&str]) {
         let has_text = async || texts.iter().any(|text| self.log(member).contains(text)).then_some(());
         assert!(wait_for(has_text).await.is_some(), "the log has none of {texts:?}: {}", self.log(member));
     }
 
-    /// Starts a stopped member. Kills it some time after its log has one of these texts.
+    /// Starts a stopped member, waits until its log output contains one of `texts`, and kills it after the delay
+    /// `after`.
     pub async fn start_and_kill(&self, member: usize, texts: &[&str], after: Duration) {
         let process = self.spawn(member);
         self.wait_for_any_log_text(member, texts).await;
@@ -321,12 +326,12 @@ impl Cluster {
         server.signal(signal);
     }
 
-    /// The port on which a member listens for the others.
+    /// Returns the port on which a member listens for its peers.
     pub fn peer_port(&self, member: usize) -> u16 {
         self.launch_of(member).peer_port
     }
 
-    /// The directory with the files of a member.
+    /// Returns the temporary directory that holds a member's files.
     pub fn work_dir(&self, member: usize) -> &Path {
         self.launch_of(member).folder.path()
     }
@@ -340,7 +345,7 @@ impl Cluster {
         self.launches[member] = Some(self.servers[member].take().expect("the member runs").stop().await);
     }
 
-    /// Waits until a member ends without an error. Returns its log.
+    /// Waits until a member exits with code 0. Returns its log output.
     pub async fn wait_for_exit(&mut self, member: usize) -> String {
         let server = self.servers[member].as_mut().expect("the member runs");
         let status = server.process.ended().await;
@@ -363,7 +368,7 @@ impl Cluster {
         self.try_status(member).await.expect("the member answers")
     }
 
-    /// Fails at a sick member.
+    /// Requests a member's status. The request fails if the member is unhealthy, because it then rejects clients.
     async fn try_status(&self, member: usize) -> Result<decklog::wire::etcdserverpb::StatusResponse, Status> {
         let mut client = MaintenanceClient::new(channel(&self.urls[member]));
         Ok(client.status(StatusRequest {}).await?.into_inner())
@@ -383,7 +388,7 @@ impl Cluster {
         self.leader_known_to_first(&[member]).await
     }
 
-    /// Asks the first of these members that answers.
+    /// Waits until the first of `members` that responds reports a running leader, and returns that leader.
     async fn leader_known_to_first(&self, members: &[usize]) -> usize {
         let leader = wait_for(async || {
             for member in members {
@@ -417,7 +422,7 @@ impl Cluster {
         response.into_inner().header.expect("the response has a header").revision
     }
 
-    /// The number of pairs with this key, by a linearizable read.
+    /// Returns 1 if `key` exists and 0 if not, using a linearizable read at `member`.
     pub async fn count_at(&self, member: usize, key: &'static str) -> i64 {
         let request = RangeRequest { key: key.into(), ..RangeRequest::default() };
         let mut client = KvClient::new(channel(&self.urls[member]));

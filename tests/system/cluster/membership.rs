@@ -1,5 +1,5 @@
-//! Membership changes, requested from any of three members. Every member then has the same list, also after a restart.
-//! A removed member stops and cannot return.
+//! Tests membership changes that are requested at any of three members. Afterwards, every member has the same member
+//! list, also after a restart. A removed member stops and cannot return.
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
@@ -11,7 +11,8 @@ use crate::cluster::elections::is_interrupted;
 use crate::cluster::members::{Cluster, channel, retry_until_ok};
 use crate::support::until::wait_for;
 
-/// Ids depend on the URLs and the second, as in etcd. Two additions in one second need different URLs.
+/// As in etcd, a member ID is derived from the peer URLs and the current second, so two additions within one second
+/// need different URLs.
 const UNUSED_URLS: [&str; 2] = ["http://127.0.0.1:1", "http://127.0.0.1:2"];
 
 pub fn cluster_client(cluster: &Cluster, member: usize) -> ClusterClient<Channel> {
@@ -29,7 +30,8 @@ pub async fn add_member(
     Ok(cluster_client(cluster, member).member_add(request).await?.into_inner().members)
 }
 
-/// Like `add_member` with one URL. After an interruption, the list shows whether the request must be repeated.
+/// Adds a member with one peer URL, and returns the member list. If an election interrupts the request, retries it
+/// unless the list shows that it took effect.
 pub async fn add_despite_elections(
     cluster: &Cluster,
     member: usize,
@@ -63,7 +65,8 @@ pub async fn list_members(cluster: &Cluster, member: usize) -> Vec<pb::Member> {
         .members
 }
 
-/// The check for a healthy cluster counts connections only after five seconds.
+/// Retries a membership change while it fails with "unhealthy cluster". The strict reconfiguration check counts a peer
+/// connection only once it is five seconds old.
 pub async fn retry_while_unhealthy<T>(request: impl AsyncFnMut() -> Result<T, Status>) -> T {
     retry_on_error("etcdserver: unhealthy cluster", request).await
 }
@@ -144,8 +147,8 @@ async fn a_removed_member_stops() {
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let id = cluster.id(other);
     assert_eq!(retry_while_unhealthy(async || remove_member(&cluster, follower, id).await).await.len(), 2);
-    // Prevents this bug: a read waited at the removed member until that had stopped. Only a broken connection has a
-    // source.
+    // Regression test: a read at the removed member blocked until the member had stopped. The read must fail with a
+    // connection error, which is the only kind of `Status` that has a source.
     let read = pb::MemberListRequest { linearizable: true };
     let refusal = wait_for(async || cluster_client(&cluster, other).member_list(read).await.err()).await;
     assert!(
@@ -163,8 +166,7 @@ async fn a_removed_member_stops() {
     check_write_and_read(&cluster, follower, leader).await;
 }
 
-/// Prevents this bug: raft panicked in a leader that had removed itself. The leader now
-/// transfers its leadership first.
+/// Regression test: raft panicked in a leader that had removed itself. The leader must transfer its leadership first.
 #[tokio::test]
 async fn a_removed_leader_transfers_leadership_and_stops() {
     let mut cluster = Cluster::start_steady(3).await;
@@ -184,7 +186,7 @@ async fn a_removed_leader_transfers_leadership_and_stops() {
     check_write_and_read(&cluster, follower, follower).await;
 }
 
-/// Prevents this bug: a member that was down had no link to a leader that was added meanwhile.
+/// Regression test: a restarted member had no connection to a leader that had been added while it was down.
 #[tokio::test]
 async fn a_restarted_member_follows_an_unknown_leader() {
     let mut cluster = Cluster::start(4).await;
@@ -199,8 +201,8 @@ async fn a_restarted_member_follows_an_unknown_leader() {
     check_write_and_read(&cluster, down, member).await;
 }
 
-/// Prevents this bug: the member waited for a leader forever. It had not seen its removal, and ignored the answers of the
-/// others.
+/// Regression test: the member waited for a leader forever. It had not seen its removal, and ignored its peers'
+/// responses.
 #[tokio::test]
 async fn a_member_removed_while_down_cannot_start() {
     let mut cluster = Cluster::start_steady(3).await;
@@ -224,7 +226,7 @@ async fn a_member_removed_while_down_cannot_start() {
     check_write_and_read(&cluster, leader, follower).await;
 }
 
-/// A learner catches up and answers only what a learner may answer. After its promotion it votes.
+/// A learner catches up, and serves only the requests that are allowed for learners. After its promotion, it votes.
 #[tokio::test]
 async fn a_new_learner_catches_up_and_is_promoted() {
     let mut cluster = Cluster::start_steady(3).await;

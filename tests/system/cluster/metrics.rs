@@ -1,4 +1,4 @@
-//! The metrics of a cluster, and the peer port over plain HTTP. Every expectation holds for etcd, too.
+//! Tests a cluster's metrics, and plain HTTP requests to the peer port. Every expectation also holds for etcd.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,7 +16,7 @@ use crate::support::server::decklog_program;
 use crate::support::until::{until, wait_for};
 
 const FLAGS: [&str; 1] = ["--strict-reconfig-check=false"];
-/// etcd measures round trips twice a minute. This test is shorter.
+/// This metric is checked only for Decklog. etcd measures round trips every 30 s, and the test finishes sooner.
 const ROUND_TRIPS: &str = "etcd_network_peer_round_trip_time_seconds";
 
 /// Three voters, and a learner that received a snapshot.
@@ -65,7 +65,7 @@ impl MeasuredCluster {
         format!("{:x}", self.cluster.id(member))
     }
 
-    /// The metrics of a member about each other member.
+    /// Returns the metrics that `member` must report about each of its peers.
     fn peer_metrics(&self, member: usize) -> Vec<Expected> {
         let mut all: Vec<Expected> = Vec::new();
         for other in (0..4).filter(|other| *other != member) {
@@ -84,7 +84,7 @@ impl MeasuredCluster {
             }
             if self.name == "decklog" {
                 all.push((ROUND_TRIPS, vec![("To", self.id(other))], is_positive));
-                // etcd 3.5 does not set this for the initial members.
+                // etcd 3.5 does not set `etcd_network_known_peers` for the initial members.
                 all.push(("etcd_network_known_peers", pair(), is_1));
             }
         }
@@ -114,7 +114,8 @@ impl MeasuredCluster {
         ]
     }
 
-    /// The log alone could not bring the learner up to date, so it received a snapshot.
+    /// Returns the snapshot and promotion metrics that `member` must report. The learner received a snapshot, because
+    /// the raft log alone could not bring it up to date.
     fn snapshot_metrics(&self, member: usize) -> Vec<Expected> {
         let to = || vec![("To", self.id(self.learner))];
         let from = || vec![("From", self.id(self.leader))];
@@ -206,8 +207,8 @@ impl MeasuredCluster {
         );
     }
 
-    /// Prevents this bug: the link to a removed member counted as active forever. Some of etcd's alerts take a 0 for a
-    /// lost member, so Decklog removes the metric.
+    /// Checks that a removed member no longer counts as an active peer. Regression test: its connection counted as
+    /// active forever. Some of etcd's alerts treat the value 0 as a lost member, so Decklog removes the series.
     async fn check_removal(&self) {
         let mut members = ClusterClient::new(channel(&self.cluster.urls()[self.leader]));
         let request = pb::MemberRemoveRequest { id: self.cluster.id(self.learner) };
@@ -226,7 +227,7 @@ impl MeasuredCluster {
     }
 
     fn inactive(&self, member: usize, other: usize) -> Expected {
-        // etcd can count a member twice, see above.
+        // etcd can count a member twice, if its streams were replaced before the old ones were closed.
         let inactive = if self.name == "etcd" { |value| value <= 1.0 } else { is_0 };
         let pair = vec![("Local", self.id(member)), ("Remote", self.id(other))];
         ("etcd_network_active_peers", pair, inactive)
@@ -248,7 +249,7 @@ impl MeasuredCluster {
 const LEADER_CHANGES: &str = "etcd_server_leader_changes_seen_total";
 const NOT_IN_SYNC: &str = "etcdserver: can only promote a learner member which is in sync with leader";
 
-/// Whether the body has the length that the head names.
+/// Returns whether an HTTP response contains the whole body, according to its `Content-Length` header.
 fn is_complete(response: &[u8]) -> bool {
     let response = String::from_utf8_lossy(response).to_ascii_lowercase();
     let Some((head, body)) = response.split_once("\r\n\r\n") else { return false };
@@ -256,13 +257,13 @@ fn is_complete(response: &[u8]) -> bool {
     length.is_some_and(|length: usize| body.len() >= length)
 }
 
-/// Sends a request. Returns the head and the body of the answer.
+/// Sends an HTTP request. Returns the head and the body of the response.
 async fn send_request(address: &str, method: &str, path: &str) -> (String, String) {
     let mut stream = TcpStream::connect(address).await.expect("the server listens");
     let request = format!("{method} {path} HTTP/1.0\r\nHost: {address}\r\nContent-Length: 0\r\n\r\n");
     stream.write_all(request.as_bytes()).await.expect("the request is sent");
     let mut response = Vec::new();
-    // etcd's peer port closes the connection some seconds after the answer.
+    // etcd's peer port closes the connection only some seconds after the response, so do not wait for that.
     while !is_complete(&response) && stream.read_buf(&mut response).await.expect("the server answers") > 0 {}
     let response = String::from_utf8(response).expect("the answer is UTF-8");
     let (head, body) = response.split_once("\r\n\r\n").expect("the answer has a head and a body");
@@ -295,7 +296,7 @@ async fn check_peer_ports(etcd: &MeasuredCluster, decklog: &MeasuredCluster) {
     }
 }
 
-/// The answer of a peer port without ids, ports and versions.
+/// Sends an HTTP request to a member's peer port. Returns the response as sorted lines without IDs, ports and versions.
 async fn peer_port_response(
     measured: &MeasuredCluster,
     member: usize,

@@ -1,5 +1,5 @@
-//! Clusters in which some members run real etcd, and others Decklog. `DECKLOG_PEERS` decides the version of etcd.
-//! Some tests also run with the oldest etcd that may mix.
+//! Tests of mixed clusters, in which some members run real etcd and the others run Decklog. `DECKLOG_PEERS` determines
+//! the etcd version. Some tests also run with the oldest etcd that is supported in a mixed cluster.
 
 mod advice;
 mod authentication;
@@ -39,7 +39,7 @@ use crate::support::peers::peer_or_skip;
 use crate::support::server::decklog_program;
 use crate::support::until::until;
 
-/// Three members with peer TLS, which begin as etcd.
+/// A cluster with peer TLS whose members, usually three, all run etcd at first.
 struct Mixed {
     cluster: Cluster,
     etcd: PathBuf,
@@ -53,7 +53,7 @@ impl Mixed {
 
     async fn start_checked(etcd: PathBuf, flags: &[&str]) -> Self {
         let mixed = Self::start_unchecked(etcd, 3, flags).await;
-        // etcd's first leader stores the cluster version a moment after its election.
+        // etcd's first leader stores the cluster version shortly after its election, so the check may fail at first.
         until("the cluster can mix", async || {
             decklog(&["move", "check", "--endpoints", &mixed.cluster.urls()[0]]).await.0
         })
@@ -71,7 +71,7 @@ impl Mixed {
         Self { cluster, etcd, _authority: authority }
     }
 
-    /// Starts a stopped member of etcd as Decklog.
+    /// Restarts a stopped etcd member as Decklog, which converts its data.
     async fn take_over(&mut self, member: usize) {
         self.use_decklog(member);
         self.cluster.launch(member).await;
@@ -83,13 +83,13 @@ impl Mixed {
         launch.variables = vec![("ETCD_TAKE_OVER".into(), "true".into())];
     }
 
-    /// Starts a stopped member of Decklog as etcd.
+    /// Rolls back a stopped Decklog member to etcd, and starts it.
     async fn roll_back(&mut self, member: usize) {
         self.export(member).await;
         self.cluster.launch(member).await;
     }
 
-    /// Prepares a stopped member of Decklog for a start as etcd.
+    /// Converts a stopped Decklog member's data, and configures the member to run etcd.
     async fn export(&mut self, member: usize) {
         let (succeeded, text) = decklog(&["export", &self.cluster.data_dir(member).to_string_lossy()]).await;
         assert!(succeeded, "{text}");
@@ -97,14 +97,15 @@ impl Mixed {
         (launch.program, launch.variables) = (self.etcd.clone(), Vec::new());
     }
 
-    /// Runs `decklog move` with these words.
+    /// Runs `decklog move` with these arguments against all members. Returns whether it succeeded, and its output.
     async fn run_move(&self, args: &str) -> (bool, String) {
         let endpoints = self.cluster.urls().join(",");
         decklog(&[&["move"], &args.split(' ').collect::<Vec<_>>()[..], &["--endpoints", &endpoints]].concat())
             .await
     }
 
-    /// Repeats `decklog move` at member 1 until it fails with these texts. An election may end an attempt earlier.
+    /// Repeats `decklog move` against member 1 until it fails with all these texts. An election may make an attempt
+    /// fail for another reason.
     async fn wait_for_refusal(&self, args: &str, texts: &[&str]) {
         let args = format!("move {args} --command-timeout=3s --endpoints {}", self.cluster.urls()[1]);
         until(&format!("decklog {args} says {texts:?}"), async || {
@@ -116,7 +117,7 @@ impl Mixed {
         .await;
     }
 
-    /// Repeats `decklog move`, as an operator does. Returns its output.
+    /// Repeats `decklog move` until it succeeds, as an operator would. Returns its output.
     async fn retry_move(&self, args: &str) -> String {
         let mut text = String::new();
         let retried = crate::support::until::wait_for(async || {
@@ -129,16 +130,18 @@ impl Mixed {
     }
 }
 
-/// Such as "3.5.30".
+/// Returns the version of an etcd binary, such as "3.5.30".
 fn etcd_version(etcd: &Path) -> String {
     let output = Command::new(etcd).arg("--version").output().expect("etcd starts");
     let text = String::from_utf8_lossy(&output.stdout);
     text.split_whitespace().nth(2).expect("it begins with `etcd Version:`").to_owned()
 }
 
-/// A copy of real etcd 3.5 that reports another version of the same length.
+/// Copies an etcd 3.5 binary into `dir`, patched to report `version`, which must have the same length as the real
+/// version.
 fn etcd_with_version(etcd: &Path, version: &str, dir: &Path) -> PathBuf {
-    // Another process writes the copy. A file that this one had open could be busy in its other children.
+    // Let a child process write the copy. If this process had the file open, other children could inherit it, and
+    // running the copy would fail with ETXTBSY.
     let actual = etcd_version(etcd).replace('.', "\\.");
     let (script, copy) =
         (format!("sed 's/{actual}/{version}/g' \"$0\" >\"$1\" && chmod +x \"$1\""), dir.join("etcd"));
@@ -147,13 +150,15 @@ fn etcd_with_version(etcd: &Path, version: &str, dir: &Path) -> PathBuf {
     copy
 }
 
-/// Real etcd, if its version is 3.5.
+/// Returns an etcd 3.5 binary: the default etcd if it has that version, or else `etcd-oldest`. Skips the test if
+/// neither is installed.
 fn etcd_3_5_or_skip(test: &str) -> Option<PathBuf> {
     let etcd = peer_or_skip(test, "etcd").filter(|etcd| etcd_version(etcd).starts_with("3.5."));
     etcd.or_else(|| peer_or_skip(test, "etcd-oldest"))
 }
 
-/// The TTLs of leases after their renewal. etcd begins its response only after the first request.
+/// Renews these leases through a member, and returns their TTLs. Each stream is opened with its request, because etcd
+/// starts its response only after the first request.
 async fn renew(cluster: &Cluster, member: usize, ids: &[i64]) -> Vec<i64> {
     let mut ttls = Vec::new();
     for &id in ids {
@@ -168,7 +173,8 @@ async fn renew_at(url: &str, id: i64) -> Result<Option<pb::LeaseKeepAliveRespons
     LeaseClient::new(channel(url)).lease_keep_alive(requests).await?.into_inner().message().await
 }
 
-/// Whether a command succeeded, and its output. The members' network keeps running meanwhile.
+/// Runs `decklog`, and returns whether it succeeded and its output. The command runs on another thread, so that traffic
+/// between the members keeps flowing.
 async fn decklog(args: &[&str]) -> (bool, String) {
     let mut command = Command::new(decklog_program());
     command.args(args);
@@ -234,7 +240,7 @@ async fn snapshots_pass_in_both_directions() {
     check_snapshots(mixed, 0).await;
 }
 
-/// Writes more than the 5000 entries that etcd keeps for members that lag.
+/// Writes more than the 5000 entries that etcd retains for lagging members.
 async fn outrun_kept_entries(
     cluster: &Cluster,
     leader: usize,
@@ -256,11 +262,11 @@ async fn outrun_kept_entries(
     kv
 }
 
-/// Member `ours` moves to Decklog. It gets a snapshot from member 1, and sends one back.
+/// Migrates the member `migrated` to Decklog, and checks that it receives a snapshot from member 1 and sends one back.
 async fn check_snapshots(mut mixed: Mixed, migrated: usize) {
     mixed.cluster.stop(migrated).await;
     mixed.use_decklog(migrated);
-    // By default, Decklog would serve the laggard from its disk.
+    // By default, Decklog would send the lagging member entries from its WAL instead of a snapshot.
     mixed.cluster.add_flags(migrated, &["--snapshot-catchup-entries=4999"]);
     mixed.cluster.launch(migrated).await;
     for (leader, laggard, line) in [(1, migrated, "receiving a snapshot"), (migrated, 1, "applied snapshot")]
@@ -275,7 +281,8 @@ async fn check_snapshots(mut mixed: Mixed, migrated: usize) {
             .compact(pb::CompactionRequest { revision, physical: true })
             .await
             .expect("the compaction succeeds");
-        // Decklog cuts its log only behind the store, which a defragmentation flushes.
+        // Decklog truncates its raft log only up to what the store has persisted, and a defragmentation persists the
+        // store.
         let mut maintenance =
             pb::maintenance_client::MaintenanceClient::new(channel(&cluster.urls()[leader]));
         maintenance.defragment(pb::DefragmentRequest {}).await.expect("the defragmentation succeeds");
@@ -338,7 +345,7 @@ async fn a_mixed_cluster_keeps_its_limits() {
         .await;
 }
 
-/// Authentication stays on while the log has etcd's form.
+/// Authentication stays enabled while raft entries use etcd's format.
 #[tokio::test]
 async fn only_root_changes_the_mode() {
     let cluster = Cluster::start_with(1, Options::with_flags(&["--bcrypt-cost=4"])).await;

@@ -1,6 +1,6 @@
-//! The network between the members. Each member is reached through a port of this process. So a test can block, slow or
-//! break one direction of a link alone. The kernel tells which process opened a connection. Owns the ports and
-//! connections.
+//! A TCP proxy for the traffic between members. Each member is reached through a port of the test process, so a test
+//! can block, slow down or break each direction of a link separately. The proxy identifies the sending member by
+//! querying the kernel for the process that opened the connection. This module owns the ports and connections.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,24 +20,26 @@ use tokio::task::JoinSet;
 
 use crate::cluster::sockets;
 
-/// The most bytes that pass at once. Messages are larger, so connections can break in the middle of one.
+/// The maximum number of bytes that are forwarded at once. Messages can be larger, so a connection can break in the
+/// middle of a message.
 const CHUNK_BYTES: usize = 8 << 10;
-/// The longest random delay of a piece.
+/// The longest random delay of a chunk.
 const MAX_STALL_MS: u64 = 1500;
 
 /// One direction of the link between two members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Link {
-    /// No bytes pass and none are lost, as with TCP during a partition. They pass when this ends.
+    /// No bytes are forwarded and none are lost, as with TCP during a partition. They are delivered once the link is
+    /// unblocked.
     pub is_blocked: bool,
     /// New connections never pass a byte, and neither end gets an error.
     pub ignores_new_connections: bool,
     pub delay: Duration,
-    /// 0: no limit.
+    /// The bandwidth limit, or 0 for no limit.
     pub bytes_per_second: u64,
-    /// One in this many pieces breaks the connection. 0: none.
+    /// On average, one in this many chunks breaks the connection. 0 disables this fault.
     pub breaks_one_in: u32,
-    /// One in this many pieces is delayed. 0: none.
+    /// On average, one in this many chunks gets a random delay. 0 disables this fault.
     pub stalls_one_in: u32,
 }
 
@@ -54,7 +56,7 @@ pub struct Network {
 }
 
 struct Shared {
-    /// By sender and receiver.
+    /// The state of each link direction, keyed by the sending and the receiving member.
     directions: Mutex<BTreeMap<(usize, usize), watch::Sender<Direction>>>,
     /// The members, by the id of their process.
     processes: Mutex<BTreeMap<u32, usize>>,
@@ -68,7 +70,7 @@ impl Network {
         Self { shared: Arc::new(shared), ports: JoinSet::new() }
     }
 
-    /// Opens the port through which others reach a member that listens on `target`.
+    /// Opens and returns the proxy port through which peers reach a member that listens on port `target`.
     pub async fn add(&mut self, member: usize, target: u16) -> u16 {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port is free");
         let port = listener.local_addr().expect("the socket has an address").port();
@@ -94,7 +96,8 @@ impl Network {
         }
     }
 
-    /// The connections between two members pass nothing any more, and neither end gets an error. New ones are sound.
+    /// Makes the existing connections between two members forward nothing, without an error at either end. New
+    /// connections work normally.
     pub fn make_half_open(&self, one: usize, other: usize) {
         self.shared.change(one, other, |direction| direction.epoch += 1);
         self.shared.change(other, one, |direction| direction.epoch += 1);

@@ -1,4 +1,4 @@
-//! Members with the same data never raise the CORRUPT alarm, however far apart they are.
+//! Tests that members with the same data never raise the CORRUPT alarm, however far one lags behind another.
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::auth_client::AuthClient;
@@ -18,7 +18,8 @@ const ALL_CHECKS: [&str; 5] = [
     "--strict-reconfig-check=false",
 ];
 
-/// Requests may fail, because of an election, an earlier release, or an earlier round.
+/// Grants and revokes leases, and adds and deletes roles. Ignores errors, which an election, a member of an earlier
+/// release, or the state left by an earlier round can cause.
 async fn change_leases_and_roles(cluster: &Cluster, round: usize) {
     let channel = channel(&cluster.urls()[0]);
     let (mut leases, mut auth) = (LeaseClient::new(channel.clone()), AuthClient::new(channel));
@@ -30,7 +31,7 @@ async fn change_leases_and_roles(cluster: &Cluster, round: usize) {
     drop(auth.role_delete(pb::AuthRoleDeleteRequest { role: format!("role-{}", round / 2) }).await);
 }
 
-/// Compacts at puts, at deletions, and when no key is left.
+/// Writes and deletes keys, and compacts at the revision of a put, at that of a deletion, and when no key is left.
 async fn churn(cluster: &Cluster) {
     let mut client = KvClient::new(channel(&cluster.urls()[0]));
     for round in 0..6 {
@@ -42,7 +43,7 @@ async fn churn(cluster: &Cluster) {
         let delete = pb::DeleteRangeRequest { key: "a".into(), range_end, prev_kv: false };
         let deleted = retry_until_ok(async || client.delete_range(delete.clone()).await).await;
         let revision = deleted.into_inner().header.expect("a header").revision - i64::from(round % 4 == 0);
-        // An election may fail this. The next round compacts again.
+        // An election may make this compaction fail. The next round compacts again.
         drop(client.compact(pb::CompactionRequest { revision, physical: round % 2 == 0 }).await);
     }
 }

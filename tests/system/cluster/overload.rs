@@ -1,6 +1,9 @@
-//! One client floods a member that has 512 MiB and half a core. Quiet clients must not notice: one has a connection of
-//! its own, and one shares that of the flood. Then the flood hangs up, and all memory must return.
-//! `DECKLOG_FLOODS` picks the floods whose names contain its text. `benches/compare --floods` measures latencies.
+//! Tests overload protection: one client floods a member that is limited to 512 MiB and half a core.
+//!
+//! Two *quiet* clients, which send ordinary requests, must be unaffected. One has a separate connection, and one shares
+//! the flood's connection. After the flood disconnects, all its memory must be released.
+//!
+//! `DECKLOG_FLOODS` selects the floods whose names contain its value. `benches/compare --floods` measures latencies.
 
 mod floods;
 mod quiet;
@@ -21,7 +24,7 @@ use crate::support::{http_client, limited};
 use floods::{FLOODS, RunningFlood};
 use quiet::{Operator, QuietClient};
 
-/// The data that floods read: 20 MB.
+/// The number of keys that floods read. Their values total 20 MB.
 const KEYS: usize = 20_000;
 const VALUE_BYTES: usize = 1000;
 
@@ -111,14 +114,15 @@ async fn check_floods(size: usize) {
             "{log}"
         );
     }
-    // The start replays the log within the same limits.
+    // After a restart, the member must replay its WAL within the same resource limits.
     cluster.kill(leader);
     cluster.launch(leader).await;
     cluster.put_at(leader, "key", "value").await;
     check_logins(&cluster).await;
 }
 
-/// More logins than the queue of passwords holds. Quiet clients have no tokens, so this flood comes last.
+/// Sends more concurrent logins than the queue for password checks holds. This flood must come last, because it enables
+/// authentication and the quiet clients have no tokens.
 async fn check_logins(cluster: &Cluster) {
     let connect = || AuthClient::new(channel(&cluster.urls()[0]));
     let (mut auth, root) = (connect(), || "root".to_owned());
@@ -153,7 +157,7 @@ async fn impossible_requests_fail_with_their_cause() {
     let refusal = kv.range(floods::by_value()).await.expect_err("the values exceed a quarter of the memory");
     assert!(refusal.message().contains("but the per-request limit is 16 MiB"), "{refusal}");
     assert_eq!(scrape(&cluster, 0).value("decklog_memory_refusals_total", &[("pool", "answers")]), 1.0);
-    // A list is larger than all pools, but it is read while it is sent.
+    // A plain range succeeds even if it is larger than all memory pools, because it is read while it is sent.
     let list =
         kv.max_decoding_message_size(usize::MAX).range(floods::list(KEYS)).await.expect("the list is sent");
     assert_eq!(list.get_ref().kvs.len(), KEYS);
@@ -162,7 +166,7 @@ async fn impossible_requests_fail_with_their_cause() {
 #[tokio::test]
 async fn a_stalled_client_gets_the_reason_for_its_disconnection() {
     let cluster = Cluster::start_with(1, Options::with_flags(&["--memory-limit=64Mi"])).await;
-    // The first bytes of requests of 1 MiB. Together, the connections fill the pool.
+    // Each call sends only the first bytes of a 1 MiB request. Together, the connections fill the memory pool.
     let partial_put = || ("/etcdserverpb.KV/Put", bytes::Bytes::from_static(&[0, 0, 16, 0, 0, 10]));
     let clients = (0..4).map(|_| Box::pin(stalled::stall(client_port(&cluster, 0), 2, partial_put(), false)));
     let (cause, ..) = futures_util::future::select_all(clients).await;

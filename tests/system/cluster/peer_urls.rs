@@ -1,4 +1,5 @@
-//! Peer URLs that are spelled in another way than the cluster knows them, or that lead to another program.
+//! Tests peer URLs that are spelled differently than in the member list, or that point to something other than a
+//! Decklog peer port.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -17,7 +18,7 @@ fn with_hostname(url: &str) -> String {
     url.replace("127.0.0.1", "localhost")
 }
 
-/// Makes a stopped member call its own host by name.
+/// Changes a stopped member's flags so that its own peer URL has `localhost` instead of the IP address.
 fn use_hostname(cluster: &mut Cluster, member: usize) {
     let url = cluster.peer_url(member);
     for flag in &mut cluster.launch_of_stopped(member).more_flags {
@@ -56,7 +57,7 @@ async fn rejoining_replaces_the_member_with_the_same_address() {
     assert!(ids.len() == 3 && !ids.contains(&old_id), "{ids:?}");
 }
 
-/// The URL of a server that gives each connection this answer.
+/// Starts a server that sends `response` on every connection, and returns its URL.
 async fn serve(response: &'static [u8]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
     let url = format!("http://{}", listener.local_addr().expect("the socket has an address"));
@@ -72,7 +73,7 @@ async fn serve(response: &'static [u8]) -> String {
     url
 }
 
-/// A member of a new cluster and a member that joins both say what has answered.
+/// Both an initial member and a joining member log what kind of server responded at a peer URL.
 #[tokio::test]
 async fn other_services_at_peer_urls_are_identified() {
     let other = Server::start(decklog_program(), &[]).await;
@@ -94,7 +95,7 @@ async fn other_services_at_peer_urls_are_identified() {
     }
 }
 
-/// Nothing listens at first. Then two TLS errors alternate.
+/// At first, nothing listens at the peer URL. Then a server alternates between two TLS errors.
 #[tokio::test]
 async fn a_link_logs_each_kind_of_failure_once() {
     let port = free_port();
@@ -114,7 +115,7 @@ async fn a_link_logs_each_kind_of_failure_once() {
     let listener = TcpListener::bind(("127.0.0.1", port)).await.expect("the port is free");
     let attempts = AtomicUsize::new(0);
     let refuse = async {
-        // The alerts handshake_failure and protocol_version.
+        // 40 and 70 are the TLS alerts `handshake_failure` and `protocol_version`.
         for alert in [40, 70].into_iter().cycle() {
             let (mut stream, _) = listener.accept().await.expect("a connection");
             drop(stream.write_all(&[0x15, 3, 3, 0, 2, 2, alert]).await);

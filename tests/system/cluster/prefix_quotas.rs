@@ -1,4 +1,5 @@
-//! Prefix quotas with a lagging member, their sums on all members, and `--compact-when-full` across leader changes.
+//! Tests prefix quotas in a cluster: enforcement with a lagging member, usage totals on all members, and
+//! `--compact-when-full` across leader changes.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ use crate::prefix_quotas::{delete, du, full, put, txn, write};
 use crate::support::seeds::seed;
 use crate::support::until::until;
 
-/// Member 0 leads. The long timeout keeps a busy machine from causing elections, which would fail writes.
+/// Starts three members, with member 0 as the leader. The long election timeout keeps a busy machine from causing
+/// elections, which would fail writes.
 async fn start(flags: &[&str]) -> Cluster {
     let cluster =
         Cluster::start_with(3, Options::with_flags(&[flags, &["--election-timeout=3000"]].concat())).await;
@@ -28,7 +30,7 @@ async fn start(flags: &[&str]) -> Cluster {
     cluster
 }
 
-/// The keys with a prefix, and their bytes, by a linearizable read of all pairs.
+/// Returns the number of keys with a prefix and their total encoded size, using a linearizable read.
 async fn scan(url: &str, prefix: &str) -> (usize, usize) {
     let (key, range_end) = (prefix.to_owned().into(), format!("{prefix}~").into());
     let (mut kv, range) =
@@ -67,7 +69,7 @@ async fn a_flood_through_all_members_stops_only_its_own_prefix() {
     assert_eq!(write(&members[2], put("/r/flood/again", 1)).await, Ok(()));
 }
 
-/// `du` blocks its thread, so the network between the members needs another.
+/// `du` blocks its thread, so the proxy between the members needs a second worker thread.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quota_usage_matches_a_scan_on_every_member() {
     let mut random = StdRng::seed_from_u64(seed());

@@ -1,4 +1,4 @@
-//! Clients that reach the cluster only through two gRPC proxies, while members and proxies are killed.
+//! Tests clients that reach the cluster only through two gRPC proxies, while members and proxies are killed.
 
 mod failover;
 

@@ -1,4 +1,4 @@
-//! Records the requests and answers of all clients, with the times of one clock. This is the history of a run.
+//! Records the history of a test run: the requests and responses of all clients, with timestamps from one clock.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -40,7 +40,8 @@ pub struct Recorder {
     /// The highest acknowledged revision.
     acknowledged: AtomicI64,
     is_stopped: AtomicBool,
-    /// Members run etcd, which passes on many errors of its parts.
+    /// Whether any members run etcd, which passes many internal errors through to clients. Errors that do not come from
+    /// Decklog are then tolerated.
     pub has_etcd: AtomicBool,
 }
 
@@ -51,7 +52,7 @@ pub struct Caller {
     pub member: usize,
 }
 
-/// An answer that a history can hold.
+/// A gRPC response that can be recorded in a history.
 pub trait RecordableResponse {
     fn header(&self) -> Option<&pb::ResponseHeader>;
     fn response(&self) -> Response;
@@ -211,7 +212,7 @@ pub fn is_expected(status: &Status) -> bool {
     if text.starts_with("etcdserver: ") {
         return EFFECT_UNKNOWN.contains(&text) || text == "etcdserver: rpc not supported for learner";
     }
-    // Errors of the connection. Errors of Decklog itself begin with its name.
+    // Transport errors are expected. Decklog's own errors, which start with "decklog: ", are not.
     let is_connection_error = matches!(status.code(), Code::Unavailable | Code::Cancelled)
         || ["transport error", "h2 protocol error"].iter().any(|fault| text.contains(fault));
     is_connection_error && !text.starts_with("decklog: ")

@@ -1,4 +1,4 @@
-//! Members that return after a network fault, after a restart, or with an old copy of their data.
+//! Tests members that return after a network fault, after a restart, or with an old copy of their data.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,8 +15,8 @@ const FAULT_TIME: Duration = Duration::from_secs(1);
 /// On an idle machine, recovery takes some tenths of a second. With a handshake timeout of five seconds it takes four.
 const MAX_RECOVERY_TIME: Duration = Duration::from_millis(2500);
 
-/// Prevents this bug: an unanswered handshake was given up only after five seconds. Until then two of three members had
-/// no quorum.
+/// Regression test: a handshake without a response timed out only after five seconds. Until then, two of three members
+/// could not form a quorum.
 #[tokio::test]
 async fn quorum_returns_soon_after_the_network_recovers() {
     let mut cluster = Cluster::start(3).await;
@@ -39,7 +39,7 @@ async fn quorum_returns_soon_after_the_network_recovers() {
     .await;
 }
 
-/// Prevents this bug: the reported raft index was 0 until the next write.
+/// Regression test: the reported raft index was 0 until the next write.
 #[tokio::test]
 async fn a_restarted_follower_reports_its_raft_index() {
     let mut cluster = Cluster::start(3).await;
@@ -55,7 +55,8 @@ async fn a_restarted_follower_reports_its_raft_index() {
     );
 }
 
-/// Bitnami's scripts start a member with data once, and wait for this line of etcd.
+/// Bitnami's scripts start a member that has data once, and wait for the line that etcd logs when it connects to a
+/// peer.
 #[tokio::test]
 async fn a_restarted_member_logs_etcds_peer_connection_message() {
     let mut cluster = Cluster::start(2).await;
@@ -69,8 +70,9 @@ fn copy(from: &Path, to: &Path) {
     assert!(copied.is_ok_and(|status| status.success()), "the data directory could not be copied");
 }
 
-/// Members 0 and 1 acknowledge writes. Then member 1 returns with an old copy of its data, and continues with member 2.
-/// Member 0 is stopped. Its log is newer by `terms` terms. Returns the writes of the other two.
+/// Makes member 0's raft log diverge from its peers' logs. Members 0 and 1 acknowledge writes. Then member 1 restarts
+/// from an old copy of its data, and continues with member 2. Member 0 stays stopped, and its log is newer by `terms`
+/// terms. Returns the writes that members 1 and 2 acknowledged afterwards.
 async fn diverge(cluster: &mut Cluster, terms: u64) -> Acknowledged {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let old_copy = directory.path().join("old");
@@ -105,8 +107,9 @@ async fn check_that_only_member_0_stops(cluster: &Cluster, process: Process, ack
     cluster.check_members(&[1, 2], acknowledged).await;
 }
 
-/// Prevents this bug: writes that two members had acknowledged were lost. One of them had restored an old copy of its
-/// data, and led again in a forgotten term. The other one repeated an error ten times a second, or noticed nothing.
+/// Regression test: writes that two members had acknowledged were lost. One of the two was restored from an old copy of
+/// its data, and led again in a term that it had forgotten. The other repeated an error ten times a second, or noticed
+/// nothing.
 #[tokio::test]
 async fn a_member_with_a_diverged_log_stops() {
     let mut cluster = Cluster::start(3).await;
@@ -114,7 +117,7 @@ async fn a_member_with_a_diverged_log_stops() {
     check_that_only_member_0_stops(&cluster, cluster.spawn(0), &acknowledged).await;
 }
 
-/// Prevents this bug: the member with the newer log won an election, and the other two ended.
+/// Regression test: the diverged member won an election with its newer log, and the other two members exited.
 #[tokio::test]
 async fn a_majority_survives_a_diverged_leader() {
     let mut cluster = Cluster::start(3).await;

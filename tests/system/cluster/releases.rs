@@ -1,4 +1,5 @@
-//! Members of the first release together with members of this one.
+//! Tests clusters that mix members of Decklog's first release with members of the current build. Also provides the
+//! released binaries to other tests.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,7 +15,7 @@ use crate::cluster::membership;
 use crate::support::binaries::write_executable;
 use crate::support::peers::{peers_directory, skip_on_this_machine};
 
-/// The program of the first release, if this machine has it.
+/// Unpacks the first release's binary into `directory`, if this machine has it.
 pub fn first_release(directory: &Path) -> Option<PathBuf> {
     released_binary("f862fe8", directory)
 }
@@ -24,7 +25,8 @@ pub fn releases_directory() -> PathBuf {
     std::env::var_os("DECKLOG_RELEASED").map_or_else(|| peers_directory().join("released"), PathBuf::from)
 }
 
-/// Unpacks the program that was released from this commit.
+/// Unpacks the binary that was released from `commit` into `directory`. Returns `None`, and reports the test as
+/// skipped, if this machine lacks it.
 pub fn released_binary(commit: &str, directory: &Path) -> Option<PathBuf> {
     let archive = releases_directory().join(commit).join("decklog.xz");
     if !archive.exists() {
@@ -40,7 +42,8 @@ pub fn released_binary(commit: &str, directory: &Path) -> Option<PathBuf> {
     Some(binary)
 }
 
-/// Restarts a member with the old program, as the manual says. Returns the new program.
+/// Restarts a member with the first release's binary, following the manual's rollback procedure. Returns the binary
+/// that the member ran before.
 pub async fn roll_back_member(cluster: &mut Cluster, member: usize, old_binary: &Path) -> PathBuf {
     let flag = format!("--data-dir={}", cluster.data_dir(member).join("member").display());
     cluster.kill(member);
@@ -85,7 +88,7 @@ async fn an_older_member_blocks_a_downgrade() {
             cluster.status(member).await.downgrade_info.expect("every status has downgrade information");
         assert_eq!((info.enabled, info.target_version.as_str()), (true, "3.6.0"));
     }
-    // The old program cannot read data that it does not know, so the member cannot return to it.
+    // The old binary cannot read the newer data format, so the member can no longer be rolled back.
     cluster.kill(2);
     cluster.launch_of_stopped(2).program.clone_from(&old_binary);
     let log = cluster.start_until_failure(2).await;

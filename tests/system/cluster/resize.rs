@@ -1,4 +1,5 @@
-//! `decklog resize`: the cluster stores a size, and its leader removes the members above it.
+//! Tests `decklog resize`: the cluster stores a desired size, and its leader removes the members whose ordinals do not
+//! fit that size.
 
 mod hook;
 mod pre_stop;
@@ -15,7 +16,8 @@ use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
-/// Runs the program with these words, and checks its exit code and a part of its output.
+/// Runs `decklog` with the space-separated `args`, and checks that it exits with `code` and that its output contains
+/// `part`. Returns the output.
 pub async fn expect(args: &str, code: i32, part: &str) -> String {
     let mut command = Command::new(decklog_program());
     command.args(args.split(' '));
@@ -33,7 +35,7 @@ async fn names(cluster: &Cluster, member: usize) -> String {
     names.join(" ")
 }
 
-/// A single member with this name.
+/// Returns the settings for a single-member cluster whose member is called `name`.
 fn launch_named(binary: &Path, name: &str) -> Launch {
     let mut launch = Launch::new(binary, &[]);
     launch.more_flags =
@@ -47,14 +49,14 @@ async fn a_busy_cluster_shrinks_and_its_leader_goes_last() {
     let all = format!("--endpoints={}", cluster.urls().iter().rev().cloned().collect::<Vec<_>>().join(","));
     cluster.transfer_leadership_to(4).await;
     let mut acknowledged = Acknowledged::from([("before".to_owned(), cluster.put_at(4, "before", "").await)]);
-    // As if the command was interrupted. The cluster continues without it.
+    // `--wait=none` simulates an interrupted command. The cluster continues the resize by itself.
     expect(&format!("resize 3 --wait=none {all}"), 0, "The desired size is 3.").await;
     cluster.wait_for_exit(3).await;
     expect(&format!("resize 3 {all}"), 0, "Voters: m0, m1, m2.").await;
     cluster.wait_for_exit(4).await;
     cluster.check_members(&[0, 1, 2], &acknowledged).await;
 
-    // The first endpoint that answers is removed.
+    // This resize removes the member at the first endpoint that responds.
     cluster.transfer_leadership_to(1).await;
     let args = format!("resize 1 {all}");
     let resize = tokio::spawn(async move { expect(&args, 0, "Voters: m0.").await });
@@ -73,7 +75,7 @@ async fn shrinking_waits_until_the_quorum_is_safe() {
     cluster.transfer_leadership_to(1).await;
     cluster.kill(0);
     expect(&format!("resize 3 {at}"), 0, "Voters: m0, m1, m2.").await;
-    // Longer than a connection needs to count as sound.
+    // The timeout is longer than a peer connection needs to count as stable.
     expect(&format!("resize 1 --timeout=7s {at}"), 1, "The size is stored").await;
     assert_eq!(names(&cluster, 1).await, "m0 m1 m2");
     assert!((1..3).any(|member| cluster.log(member).contains("too few of the remaining voters")));
@@ -180,7 +182,7 @@ async fn earlier_releases_block_a_size_and_are_refused_later() {
     let Some(old_binary) = released_binary("db0c534", directory.path()) else { return };
     let mut cluster = Cluster::start(3).await;
     let new_binary = cluster.replace_binary(2, &old_binary).await;
-    // A leader has certainly heard from the member since its start.
+    // After the transfer and the write, the leader has certainly received a message from the restarted member.
     cluster.transfer_leadership_to(0).await;
     cluster.put_at(2, "key", "value").await;
     let [at_new, at_old] = [0, 2].map(|member| format!("resize 3 --endpoints={}", cluster.urls()[member]));
@@ -194,7 +196,7 @@ async fn earlier_releases_block_a_size_and_are_refused_later() {
     assert!(log.contains("has format 8"), "{log}");
 }
 
-/// The size belongs to one cluster of Decklog.
+/// The desired size applies to one Decklog cluster only, so it is not carried into a restored cluster or into etcd.
 #[tokio::test]
 async fn snapshots_and_exports_have_no_size() {
     let Some(etcd) = peer_or_skip("snapshots_and_exports_have_no_size", "etcd") else { return };

@@ -1,4 +1,5 @@
-//! `--initial-root-password-file`: authentication is on before the first client is served, and the file is used once.
+//! Tests `--initial-root-password-file`: authentication is enabled before the first client is served, and the file is
+//! used only once.
 
 use std::fs;
 use std::process::Command;
@@ -18,7 +19,8 @@ use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
-/// The port opens long before the member serves, and the first request then waits there.
+/// The interval between connection attempts. The client port opens long before the member serves, and the first request
+/// then waits on its connection.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
 const NO_USER: &str = "etcdserver: user name is empty";
 const OFF_WARNING: &str = "authentication is OFF although --initial-root-password-file is set";
@@ -39,7 +41,8 @@ async fn ctl(server: &Server, args: &str, code: i32, part: &str) {
     expect(&format!("ctl {args} --endpoints={}", server.launch.client_url()), code, part).await;
 }
 
-/// Writes without a login until the server answers. Returns that first answer.
+/// Sends a put without credentials until the server responds. Returns the error message, or "written" if the put
+/// succeeded.
 async fn first_grpc_response(url: String) -> String {
     let put = PutRequest { key: "key".into(), ..PutRequest::default() };
     let mut attempts = tokio::time::interval(ATTEMPT_INTERVAL);
@@ -53,7 +56,8 @@ async fn first_grpc_response(url: String) -> String {
     }
 }
 
-/// The same for a route of HTTP. It ends without an answer when the test has failed.
+/// Sends an HTTP request without credentials as soon as the port is open, and returns the response status. Returns
+/// `None` if the request fails, or if `is_stopped` is set first because the test has failed.
 fn first_http_status(port: u16, route: &str, body: &str, is_stopped: &AtomicBool) -> Option<u16> {
     while std::net::TcpStream::connect(("127.0.0.1", port)).is_err() {
         if is_stopped.load(Ordering::Relaxed) {
@@ -129,7 +133,7 @@ async fn the_file_does_not_override_later_auth_changes() {
     ctl(&server, "user get root", 1, "not found").await;
 }
 
-/// These are the states after a crash between the steps.
+/// Creates by hand each state that a crash between the steps of the root setup can leave.
 #[tokio::test]
 async fn an_unfinished_setup_is_completed() {
     let steps = ["user add root:secret", "role add root", "user grant-role root root"];
@@ -189,7 +193,7 @@ async fn the_users_of_etcd_are_left_alone() {
     add_file(&mut launch, b"ours");
     let server = Server::launch(launch).await;
     ctl(&server, "put a b --user=root:ours", 2, "authentication failed").await;
-    // The same holds while the cluster is mixed.
+    // etcd's users also stay unchanged while the cluster is mixed.
     let at = format!("--user=root:theirs --endpoints={}", server.launch.client_url());
     expect(&format!("move back --to=3.6 {at}"), 0, "").await;
     let server = Server::launch(server.stop().await).await;

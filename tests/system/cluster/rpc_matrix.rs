@@ -1,5 +1,5 @@
-//! Every RPC at a leader, a follower and a learner. The cluster has a leader, then another one, then none, and then one
-//! again. The answers of etcd and Decklog must be the same.
+//! Tests that every RPC gets the same response from etcd and Decklog, at a leader, a follower and a learner. The
+//! cluster first has a leader, then a different leader, then none, and finally a leader again.
 
 use std::path::Path;
 
@@ -22,7 +22,7 @@ use crate::support::until::{LIMIT, until};
 const ETCD_35_LEARNER_ERROR: &str = "Unavailable: etcdserver: rpc not supported for learner";
 const LEARNER_ERROR: &str = "FailedPrecondition: etcdserver: rpc not supported for learner";
 const TIMEOUT_ERROR: &str = "Unavailable: etcdserver: request timed out";
-/// The same error from the election service and AuthStatus of etcd 3.5.
+/// The forms in which etcd 3.5's election service and AuthStatus report a request timeout.
 const ETCD_35_TIMEOUT_ERRORS: [&str; 2] =
     ["Unknown: etcdserver: request timed out", "DeadlineExceeded: context deadline exceeded"];
 const NOT_CALLED: &str = "not called";
@@ -30,11 +30,11 @@ const NOT_CALLED: &str = "not called";
 /// election timeout is long. It is shorter than `STEADY`, because the test waits for several of them without a leader.
 const FLAGS: [&str; 2] = ["--strict-reconfig-check=false", "--election-timeout=3000"];
 
-/// Without a leader, etcd never answers these calls. Decklog refuses them after a time.
+/// Without a leader, etcd never responds to these calls. Decklog rejects them after a timeout.
 const HANGING_IN_ETCD: [Call; 3] =
     [Call::MemberAddExisting, Call::MemberRemoveUnknown, Call::MemberUpdateUnknown];
 
-/// A learner of Decklog answers these calls, and one of etcd refuses them. `learners.rs` tests them.
+/// A Decklog learner serves these calls, whereas an etcd learner rejects them. `learners.rs` tests them.
 const LOCAL_STORE_CALLS: [Call; 3] = [Call::Defragment, Call::Hash, Call::HashKv];
 
 /// Three voters and a learner.
@@ -156,7 +156,7 @@ impl Matrix {
     async fn lose_leader(&mut self) {
         let members = [self.leader, 3 - self.leader - self.follower];
         members.into_iter().for_each(|member| self.cluster.kill(member));
-        // A learner does not campaign. It still names the last leader, in etcd and in Decklog.
+        // A learner does not campaign, so it keeps reporting the last leader, in both etcd and Decklog.
         until("the follower knows no leader", async || self.cluster.status(self.follower).await.leader == 0)
             .await;
     }
@@ -205,7 +205,7 @@ struct CallResult {
     text: String,
 }
 
-/// Describes the answers that differ.
+/// Returns a description of each call for which etcd's and Decklog's responses differ unexpectedly.
 fn describe_differences(state: &str, etcd: &[CallResult], decklog: &[CallResult]) -> Vec<String> {
     let mut lines = Vec::new();
     for (from_etcd, from_decklog) in etcd.iter().zip(decklog) {

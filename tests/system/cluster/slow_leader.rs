@@ -1,4 +1,4 @@
-//! A disk that is slow but does not stall: `bad_disk.c` delays each sync of one member.
+//! Tests a leader whose disk is slow but does not stall. `bad_disk.c` delays each of the member's fsyncs.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use crate::support::libraries::library_or_skip;
 use crate::support::until::until;
 
 const TRANSFER_LOG: &str = "this leader's disk is much slower than a follower's";
-/// The leader must be slow for ten election timeouts.
+/// A leader transfers its leadership only after it has been slow for ten election timeouts.
 const TRANSFER_DELAY: Duration = Duration::from_secs(6);
 
 async fn start_cluster(library: &Path) -> Cluster {
@@ -24,7 +24,8 @@ fn slow_down(cluster: &Cluster, member: usize) {
     bad_disk::inject(cluster.work_dir(member), "slow-sync", "data");
 }
 
-/// Writes while member 0 leads, until it hands over. Returns the log line. A busy machine may elect another member.
+/// Writes at member 0 until it logs a leadership transfer because of its slow disk, and returns that line. Makes member
+/// 0 the leader before each write, because a busy machine may elect another member.
 async fn write_until_transfer(cluster: &Cluster) -> String {
     until("the slow leader hands over", async || {
         cluster.transfer_leadership_to(0).await;
@@ -55,7 +56,7 @@ async fn a_slow_leader_transfers_to_the_fast_follower() {
     cluster.wait_until_equal().await;
 }
 
-/// The earlier release reports nothing, and ignores the reports of others.
+/// A member of the earlier release does not report its disk latency, and ignores its peers' reports.
 #[tokio::test]
 async fn a_slow_leader_transfers_beside_an_earlier_release() {
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -67,7 +68,8 @@ async fn a_slow_leader_transfers_beside_an_earlier_release() {
     slow_down(&cluster, 0);
     let line = write_until_transfer(&cluster).await;
     assert!(line.contains(&format!("{:x}", cluster.id(1))), "{line}");
-    // A request to the old leader would wait for ever, because its own transfer wins.
+    // A MoveLeader request to member 0 would wait forever, because the transfer that member 0 started itself takes
+    // precedence.
     cluster.transfer_leadership_to(1).await;
     cluster.transfer_leadership_to(2).await;
     cluster.put_at(1, "key", "through the earlier release").await;

@@ -1,5 +1,5 @@
-//! Flow control for a snapshot between members. Its window must be large enough for a distant member, and the bytes
-//! that it lets wait on a slow link must not end the transfer.
+//! Tests HTTP/2 flow control for snapshots between members. The window must be large enough for a member with high
+//! latency, and the data that it lets queue up on a slow link must not abort the transfer.
 
 use crate::cluster::members::{Cluster, Options};
 use crate::cluster::membership::{add_despite_elections, retry_while_unhealthy};
@@ -19,7 +19,7 @@ fn stream_window_bytes(port: u16) -> u32 {
     u32::from_be_bytes(window.expect("the server sets the window").try_into().expect("four bytes"))
 }
 
-/// Prevents this bug: a member with little memory received only 32 KiB of a snapshot in each round trip.
+/// Regression test: a member with little memory received only 32 KiB of a snapshot per round trip.
 #[tokio::test]
 async fn little_memory_shrinks_only_the_window_of_clients() {
     let server = Server::start(decklog_program(), &[LITTLE_MEMORY]).await;

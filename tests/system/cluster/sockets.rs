@@ -1,5 +1,6 @@
-//! Asks the kernel for the socket of one connection, by `sock_diag(7)`. `/proc/net/tcp` lists all connections of the
-//! machine, which takes 20 ms and more. Members connect to a stopped member many times a second.
+//! Looks up the socket of one TCP connection with `sock_diag(7)`. Reading `/proc/net/tcp` would be too slow: it lists
+//! all of the machine's connections, which takes 20 ms or more, and members connect to a stopped member many times a
+//! second.
 
 use rustix::io::Errno;
 use rustix::net::{
@@ -33,7 +34,7 @@ pub fn inode(from: u16, to: u16) -> Option<u32> {
     let response = query_kernel(&request).expect("the kernel answers requests for sockets");
     let word = |at: usize| u32::from_ne_bytes(response[at..at + 4].try_into().expect("four bytes"));
     if u16::from_ne_bytes([response[4], response[5]]) == SOCK_DIAG_BY_FAMILY {
-        // The last field of `struct inet_diag_msg`.
+        // The inode is the last field of `struct inet_diag_msg`.
         return Some(word(84));
     }
     let error = word(16).cast_signed();

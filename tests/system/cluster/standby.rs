@@ -1,5 +1,5 @@
-//! `--standby`, with peer TLS: its place in the member list, its lag, and what it must not propose. The tests of its
-//! failover, backup and corruption checks are with those subjects.
+//! Tests of `--standby`, partly with peer TLS: its entry in the member list, its lag, and what it must not propose. Its
+//! failover, backup and corruption checks are tested in `auto::standby`, `backup::standby` and `corruption::standby`.
 
 use std::path::Path;
 use std::process::Command;
@@ -23,7 +23,7 @@ use crate::support::until::{LIMIT, until};
 
 pub const LAG: &str = "decklog_standby_lag_seconds";
 
-/// Starts voters with peer TLS. The directory holds their certificates.
+/// Starts voters with peer TLS. Also returns the directory that holds their certificates.
 pub async fn start_voters(binary: &Path, count: usize, flags: &[&str]) -> (Vec<Server>, TempDir) {
     let (directory, authority) = authority();
     let flags = [&[STEADY, "--strict-reconfig-check=false"], flags].concat();
@@ -58,7 +58,7 @@ pub async fn add_standby(voter: &Server, flags: &[&str]) -> Launch {
     launch
 }
 
-/// Writes this many values of this size, over at most 100 keys.
+/// Writes about `count` values of `bytes` bytes each, spread over at most 100 keys.
 pub async fn write_many(voter: &Server, count: usize, bytes: usize) {
     let writers = (0..count.min(100)).map(async |writer| {
         let (key, value) = (format!("key{writer}").into(), vec![7; bytes].into());

@@ -1,4 +1,4 @@
-//! TLS between members, and how a running cluster changes to it.
+//! Tests TLS between members, and switching a running cluster to TLS.
 
 use rcgen::ExtendedKeyUsagePurpose;
 use tempfile::TempDir;

@@ -1,5 +1,5 @@
-//! What an operator has at a sick member: our commands, the probes of the deployments, and an upgrade. Member 0 is
-//! the sick one, and each list of endpoints begins with it.
+//! Tests what an operator can use while a member is unhealthy: Decklog's commands, the deployments' health probes, and
+//! a rolling upgrade. Member 0 is the unhealthy member, and comes first in each list of endpoints.
 
 use std::process::Command;
 
@@ -21,7 +21,8 @@ use crate::support::until::{LIMIT, until};
 const CAUSE: &str = "has no space";
 const NOT_READY_MESSAGE: &str = "is not ready, and its /readyz reports: \"disk failed: the disk holding the ";
 
-/// Returns the cluster, and the port of member 0's metrics URL.
+/// Starts a cluster in which member 0 has a small disk and member 1 leads. Returns the cluster and member 0's metrics
+/// port, or `None` if the disk cannot be mounted.
 async fn start(size: usize, options: Options) -> Option<(Cluster, u16)> {
     let (options, port) = (Options { small_disk: Some(0), ..options }, free_port());
     let cluster = Cluster::start_customized(size, options, |member, launch| {
@@ -38,7 +39,8 @@ fn disk(cluster: &Cluster) -> &SmallDisk {
     cluster.disk(0).expect("the start has checked that")
 }
 
-/// A member notices a fault of its disk only when it writes there.
+/// Writes until member 0 reports that it rejects clients. A member notices a disk fault only when it writes to the
+/// disk.
 async fn write_until_unhealthy(cluster: &Cluster, metrics_port: u16) {
     until("the member is sick", async || {
         cluster.put_at(1, "large", vec![7; 256 << 10]).await;
@@ -66,7 +68,7 @@ async fn commands_report_an_unhealthy_member_and_fail_over() {
         return;
     };
     let (unhealthy, all) = (&cluster.urls()[0], cluster.urls().join(","));
-    // This command keeps its connection to member 0, and writes again when it ends.
+    // The lock command keeps its connection to member 0, and writes again when it exits to release the lock.
     let mut lock = Command::new(decklog_program());
     let lock = CapturedProcess::spawn(lock.args(["ctl", "lock", "name", "--ttl=600", "--endpoints", &all]));
     until("the lock is held", async || lock.output_so_far().contains("name/")).await;
@@ -108,7 +110,7 @@ async fn an_unhealthy_member_stays_live_and_doctor_gives_a_remedy() {
     let Some((cluster, port)) = start(3, Options::default()).await else { return };
     disk(&cluster).fill();
     write_until_unhealthy(&cluster, port).await;
-    // The chart and kubeadm ask the metrics URL. Earlier versions of kubeadm use the forms of /health.
+    // The Helm chart and kubeadm probe the metrics URL. Earlier versions of kubeadm use the `/health` variants.
     for liveness in ["/livez", "/health?exclude=NOSPACE&serializable=true", "/health?serializable=true"] {
         assert_eq!(http_client::get(port, liveness).status, 200, "{liveness}");
     }
@@ -129,7 +131,7 @@ async fn an_unhealthy_member_stays_live_and_doctor_gives_a_remedy() {
     finds(&all, &[]).await;
 }
 
-/// This client port serves only gRPC, so the cause has to come from the metrics URL.
+/// Member 0's client port serves only gRPC, so `decklog doctor` has to get the cause from the metrics URL.
 #[tokio::test]
 async fn doctor_reports_a_stalled_wal() {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -154,7 +156,7 @@ async fn doctor_reports_a_stalled_wal() {
     finds(&args, &[]).await;
 }
 
-/// With five members, a quorum is left while one is sick and another one restarts.
+/// With five members, a quorum remains while one member is unhealthy and another restarts.
 #[tokio::test]
 async fn a_cluster_upgrades_while_one_member_is_unhealthy() {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -166,14 +168,14 @@ async fn a_cluster_upgrades_while_one_member_is_unhealthy() {
     disk(&cluster).fill();
     write_until_unhealthy(&cluster, port).await;
     let mut unhealthy = None;
-    // The sick member runs the old release under both kinds of leaders, and then the new one.
+    // The unhealthy member first runs the old release, under an old and then a new leader. Then it is upgraded itself.
     for (member, leader) in [(2, 1), (3, 2), (0, 1), (4, 2), (1, 2)] {
         cluster.transfer_leadership_to(leader).await;
         cluster.stop(member).await;
         cluster.launch_of_stopped(member).program = decklog_program().to_owned();
         if member == 0 {
             unhealthy = Some(cluster.spawn(0));
-            // systemd waits for this.
+            // Even an unhealthy member must report that it is ready, because systemd waits for that.
             cluster.wait_for_log(0, "ready to serve client requests").await;
         } else {
             cluster.launch(member).await;

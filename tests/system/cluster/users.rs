@@ -1,5 +1,5 @@
-//! Access rights, compared with etcd: each call by each kind of user, at a leader and a follower. Also the lifetime of
-//! tokens.
+//! Compares permission checks with etcd's, for each call by each kind of user, at a leader and at a follower. Also
+//! tests the lifetime of tokens.
 
 mod callers;
 mod calls;
@@ -31,7 +31,7 @@ use calls::{Call, OTHERS_LEASE, OWN_LEASE};
 
 /// Longer than any of these calls takes.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// etcd's answer while it has just lost a connection between members, which happens on a busy machine.
+/// The error that etcd returns just after it has lost a connection between members, which happens on a busy machine.
 const UNHEALTHY: &str = "Unavailable: etcdserver: unhealthy cluster";
 /// The password of all users.
 const PASSWORD: &str = "secret";
@@ -111,7 +111,7 @@ async fn prepare(endpoint: &Channel) -> Result<(), Status> {
     Ok(())
 }
 
-/// Makes a call. Returns the answer as text.
+/// Makes a call, and returns the response or error as text. Retries while etcd reports an unhealthy cluster.
 async fn response_text(endpoint: &Channel, token: &str, call: &Call) -> String {
     let response = wait_for_within(TIMEOUT, async || {
         let text = response_text_once(endpoint, token, call).await;
@@ -141,7 +141,8 @@ async fn response_text_once(endpoint: &Channel, token: &str, call: &Call) -> Str
     }
 }
 
-/// The callers and their tokens: none, an invalid one, one from before a change, and one for each user.
+/// Returns the name and token of each caller: one without a token, one with an invalid token, one with a token from
+/// before a password change, and one for each user.
 async fn callers(endpoint: &Channel) -> Vec<(&'static str, String)> {
     let old = log_in(endpoint, "idle").await.expect("the password is correct");
     let root = log_in(endpoint, "root").await.expect("the password is correct");
@@ -158,7 +159,7 @@ async fn callers(endpoint: &Channel) -> Vec<(&'static str, String)> {
     callers
 }
 
-/// The answers to all calls of all callers, each with a description.
+/// Starts a cluster, and makes every call as every caller. Returns a description of each call with its response.
 async fn response_table(binary: &Path, flags: &[&str]) -> Vec<(String, String)> {
     let options = Options { binary: binary.to_owned(), ..Options::with_flags(flags) };
     let cluster = Cluster::start_with(3, options.steady()).await;
@@ -199,7 +200,7 @@ async fn permissions_match_etcd() {
     );
 }
 
-/// A stream needs the same rights as Range. The comparison with etcd leaves it out, because etcd 3.5 has no
+/// RangeStream needs the same permissions as Range. The cluster comparison with etcd omits it, because etcd 3.5 has no
 /// RangeStream.
 #[tokio::test]
 async fn a_range_stream_needs_the_permissions_of_range() {
@@ -256,7 +257,8 @@ async fn a_token_outlives_the_member_that_issued_it() {
     }
 }
 
-/// Every server with the key accepts a signed token: here etcd, and Decklog after a restart.
+/// Every server that has the signing key accepts a JWT, whichever server issued it. The test checks etcd, and Decklog
+/// after a restart.
 #[tokio::test]
 async fn etcd_and_decklog_accept_each_others_tokens() {
     let Some(etcd) = peer_or_skip("etcd_and_decklog_accept_each_others_tokens", "etcd") else { return };

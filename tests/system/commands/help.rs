@@ -1,4 +1,4 @@
-//! The layout of `--help`: commands are grouped by task, each has an example, and connection flags come last.
+//! Tests the layout of `--help`: commands are grouped by task, each has an example, and connection flags come last.
 
 use std::process::Command;
 
@@ -19,7 +19,7 @@ fn help_of(line: &str) -> String {
         |(index, part)| if index % 2 == 1 { vec![part] } else { part.split_whitespace().collect() },
     );
     command.args(words.skip(1).take_while(|word| !["--", "<"].contains(word)));
-    // A flag that is missing its value could consume the first one.
+    // `--help` is passed twice, because a preceding flag that lacks its value could consume the first one.
     let output =
         CapturedProcess::run(command.args(["--help", "--help"]), "", LIMIT).expect("the command ends");
     assert_eq!(output.code, Some(0), "{line}: {}", output.stderr_text());
@@ -73,7 +73,7 @@ fn own_flags_come_before_connection_flags() {
     let tuning = ["--keepalive-time", "--keepalive-timeout", "--max-request-bytes", "--max-recv-bytes"];
     let is_shared = |flag: &str| shared.iter().any(|(name, _)| name == flag);
     for (name, help) in all_commands() {
-        // The server and the proxies have flags with the same names, but as their own settings.
+        // The server and the proxies have their own settings with the same names as the connection flags.
         if name == "decklog" || name.contains("gateway") || name.contains("grpc-proxy") {
             continue;
         }

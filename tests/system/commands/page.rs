@@ -1,4 +1,5 @@
-//! docs/commands.md is made from `page.md`, and from the help and the exit codes of the real program.
+//! Generates docs/commands.md from the template `page.md` and the real binary's help and exit codes, and checks that
+//! the committed page is up to date.
 
 use std::fs;
 use std::process::Command;
@@ -14,7 +15,7 @@ fn commands_page_is_up_to_date() {
     let others = ["[flags]", "ctl", "utl", "gateway", "grpc-proxy", "help"];
     let own = listed_commands().into_iter().filter(|(name, _)| !others.contains(&name.as_str()));
     let mut commands: Vec<_> = own.flat_map(|(name, purpose)| with_subcommands(&name, &purpose)).collect();
-    // It has a parser of its own, so the help of `bench` lists it as no verb.
+    // `bench kube` has its own parser, so the help of `bench` does not list it as a subcommand.
     commands.push(("bench kube".to_owned(), "generate a synthetic Kubernetes load".to_owned()));
     commands.sort();
     let flags = connection_flags();
@@ -34,7 +35,7 @@ fn commands_page_is_up_to_date() {
     assert!(is_current, "write it again: DECKLOG_WRITE_DOCS=1 cargo test --test system commands::page");
 }
 
-/// The exit code and the standard output.
+/// Runs `decklog` with space-separated arguments. Returns the exit code and stdout.
 pub(super) fn run(args: &str) -> (i32, String) {
     let mut command = Command::new(decklog_program());
     let output =
@@ -50,7 +51,7 @@ pub(super) fn listed_commands() -> Vec<(String, String)> {
     rows.map(|(name, purpose)| (name.to_owned(), purpose.trim().to_owned())).collect()
 }
 
-/// A command with its purpose, or its verbs with theirs.
+/// Returns the name and purpose of each subcommand, or of the command itself if it has none.
 fn with_subcommands(name: &str, purpose: &str) -> Vec<(String, String)> {
     let help = run(&format!("{name} -h")).1;
     let Some((_, subcommands)) = help.split_once("\nCommands:\n") else {
@@ -65,7 +66,7 @@ fn with_subcommands(name: &str, purpose: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// The flags of `health` that have a variable, each with that variable.
+/// Returns the flags of `decklog health` that have an `ETCDCTL_` environment variable, each with its variable.
 pub(super) fn connection_flags() -> Vec<(String, String)> {
     let help = run("health -h").1;
     let names = help.split("[env: ETCDCTL_").skip(1).filter_map(|rest| rest.split(['=', ']']).next());
@@ -76,7 +77,8 @@ pub(super) fn connection_flags() -> Vec<(String, String)> {
     flags
 }
 
-/// Also checks that a command with endpoints has all flags for a connection.
+/// Builds a command's row for the table in docs/commands.md. Also checks that a command with `--endpoints` has all
+/// connection flags.
 fn row(name: &str, purpose: &str, flags: &[(String, String)]) -> String {
     let (code, help) = run(&format!("help {name}"));
     assert_eq!(code, 0, "{name} has no help");

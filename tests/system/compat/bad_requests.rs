@@ -40,9 +40,9 @@ pub enum Call {
 
 /// The behaviour of etcd 3.5 for a request that etcd 3.7 and Decklog refuse.
 pub enum Etcd35 {
-    /// It returns the same error.
+    /// etcd 3.5 returns the same error as Decklog.
     Same,
-    /// The request is not sent to it, for this reason.
+    /// The request is not sent to etcd 3.5, for the given reason.
     Skipped(&'static str),
 }
 
@@ -57,7 +57,7 @@ impl Row {
     }
 }
 
-/// Sends every row to both servers. Returns a text for each wrong answer.
+/// Sends every row to both servers. Returns a description of each wrong response.
 pub async fn wrong_responses(servers: &mut ServerPair) -> Vec<String> {
     prepare(&mut servers.etcd).await;
     prepare(&mut servers.decklog).await;
@@ -112,7 +112,7 @@ async fn call(side: &mut Side, call: &Call) -> StepResponse {
     }
 }
 
-/// The error of a call. A successful answer becomes an error with the code `Ok`, which no row expects.
+/// Extracts the error of a call. A success becomes an error with the code `Ok`, which no row expects.
 fn refusal<T: std::fmt::Debug>(result: Result<tonic::Response<T>, tonic::Status>) -> StepResponse {
     match result {
         Ok(response) => {

@@ -1,4 +1,4 @@
-//! The expected answers of Decklog, derived from those of etcd.
+//! Derives the responses that are expected from Decklog from those of etcd.
 
 use crate::compat::differences;
 use crate::compat::response::StepResponse;
@@ -7,14 +7,14 @@ use crate::compat::sequences::Step;
 /// The two servers under comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comparison {
-    /// Two etcd servers of one version, to test this test. All answers are equal.
+    /// Two etcd servers of the same version, which verifies the test harness. All responses must be equal.
     EtcdWithItself,
-    /// etcd 3.5 and Decklog, which answers like etcd 3.7.
+    /// etcd 3.5 and Decklog, which responds like etcd 3.7.
     EtcdWithDecklog,
 }
 
 impl Comparison {
-    /// The expected answer to `step`: that of `etcd`, adapted to the known differences between the versions.
+    /// Returns the expected response to `step`: etcd's response, adjusted for the known differences between versions.
     pub fn expected(self, step: &Step, etcd: StepResponse) -> StepResponse {
         match self {
             Self::EtcdWithItself => etcd,

@@ -9,10 +9,10 @@ use decklog::wire::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnRe
 use crate::compat::response::StepResponse;
 use crate::compat::sequences::Step;
 
-/// `SortTarget.VALUE`. Only this order needs the stored pairs.
+/// `SortTarget.VALUE`, the only sort target for which etcd 3.7 must read the stored key-value pairs.
 const SORT_BY_VALUE: i32 = 4;
 
-/// Converts an answer of 3.5 into that of 3.7. `step` has the numbers that were sent.
+/// Converts a response of etcd 3.5 into that of etcd 3.7. `step` must have the revisions and lease IDs that were sent.
 pub fn convert_to_37(step: &Step, mut response: StepResponse) -> StepResponse {
     match (step, &mut response) {
         (Step::Range(request), StepResponse::Range(response)) => {
@@ -20,7 +20,7 @@ pub fn convert_to_37(step: &Step, mut response: StepResponse) -> StepResponse {
         }
         (Step::Txn(request), StepResponse::Txn(response)) => convert_txn(request, response),
         (Step::HashKv(request), StepResponse::HashKv(response)) => {
-            // 3.5 does not have this field for the hashed revision.
+            // etcd 3.5 does not report the hashed revision.
             let current = response.header.unwrap_or_default().revision;
             response.hash_revision = if request.revision == 0 { current } else { request.revision };
         }
@@ -44,7 +44,8 @@ fn convert_txn(request: &TxnRequest, response: &mut TxnResponse) {
     }
 }
 
-/// 3.7 answers `keys_only` from its index, which has no leases. 3.5 reads the stored pairs.
+/// Clears the lease IDs in a `keys_only` response. etcd 3.7 serves it from its index, which has no leases, whereas 3.5
+/// reads the stored key-value pairs.
 fn remove_lease_from_keys_only(request: &RangeRequest, response: &mut RangeResponse) {
     if !request.keys_only || request.sort_target == SORT_BY_VALUE {
         return;

@@ -1,4 +1,4 @@
-//! A member of one side, and the start of all its members.
+//! Starts the members of one side of a comparison, and holds the clients for each member.
 
 use std::path::Path;
 
@@ -55,7 +55,7 @@ impl Member {
         }
     }
 
-    /// All further calls pass through a gRPC proxy.
+    /// Starts a gRPC proxy in front of the member, and routes all further calls through it.
     pub async fn behind_proxy(mut self, flags: &[&str]) -> Self {
         let proxy = Proxy::grpc(&[self.server.launch.client_url()], flags).await;
         self.server.channel = proxy.channel();

@@ -1,5 +1,6 @@
-//! Random writes during a move: in a mixed cluster, and in the log that an import applies. Each must have the effect
-//! that it has in etcd. The requests include alarms, users, old tokens, and shapes that only etcd accepts.
+//! Sends random writes during a migration from etcd: to a mixed cluster, and to an etcd member whose WAL is then
+//! imported. Each write must have the same effect in Decklog as in etcd. The requests cover alarms, users, outdated
+//! tokens, and unusual forms that only etcd accepts.
 
 mod calls;
 mod contents;
@@ -37,7 +38,7 @@ async fn mixed_members_have_the_data_of_etcd() {
         let members = three_members(&etcd, if has_v2 { &["--enable-v2"] } else { &[] });
         let (mut servers, decklog_count) = (Vec::from(start(members).await), 1 + index as usize % 2);
         for member in 0..decklog_count {
-            // The first answer shows that the cluster has a leader and a version again.
+            // Wait for a successful read, which shows that the cluster has a leader and a cluster version again.
             contents(&servers[2].channel, None).await;
             let launch = servers.remove(member).stop().await;
             let launch = as_decklog(&launch, &["--take-over", "--mix-with-untested-etcd"]);
@@ -112,7 +113,7 @@ async fn imported_log_has_the_effect_that_etcd_acknowledged() {
     }
 }
 
-/// Returns the calls with their answers.
+/// Sends random calls as random users. Returns one line for each call and its result.
 async fn send_as_users(generator: &mut Generator, channel: &Channel) -> String {
     let (mut tokens, mut history) = (USERS.map(|_| None), Vec::new());
     for _ in 0..CALLS_PER_IMPORT {
@@ -138,7 +139,8 @@ async fn contents_for_root(server: &Server) -> Contents {
     contents(&server.channel, log_in(&server.channel, USERS[0]).await.as_deref()).await
 }
 
-/// etcd's hash has another rule without keys, and it counts a key as absent in the revision that deletes it.
+/// etcd's hash follows another rule when there are no keys, and counts a key as absent in the revision that deletes it.
+/// Decklog must compute the same hash after a transaction that deletes all keys and puts one again.
 #[tokio::test]
 async fn hash_ignores_a_key_that_is_put_again() {
     let Some(etcd) = Etcd::or_skip("hash_ignores_a_key_that_is_put_again") else { return };

@@ -1,4 +1,4 @@
-//! The comparisons, with `decklog grpc-proxy` in front of Decklog.
+//! Runs the comparisons with `decklog grpc-proxy` in front of Decklog, with and without a namespace.
 
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::request_op::Request;
@@ -13,7 +13,7 @@ use super::{SEQUENCES, STEPS, Setup, bad_requests, member, run_sequences};
 use crate::support::seeds::{cases, scale, seed};
 use crate::support::server::decklog_program;
 
-/// The neighbours of the namespace `shop/`, and keys that the programs use within it.
+/// Keys outside the namespace `shop/`: its neighbours, and names that the operation sequences use inside it.
 const OUTSIDE: [&str; 8] = ["\0", "p0/a", "p1/b", "shop", "shop/", "shop0", "shop0a", "z"];
 
 #[tokio::test]
@@ -25,7 +25,8 @@ async fn responses_through_the_proxy_match_etcd() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Both stores get the same keys first, so that their revisions are equal. Only the one with the namespace keeps them.
+/// Compares a proxy's namespace with an empty store. Both stores first get the `OUTSIDE` keys, so that their revisions
+/// are equal. The cleanup then deletes those keys from the plain store, but must not reach them through the namespace.
 #[tokio::test]
 async fn a_namespace_behaves_like_an_empty_store() {
     let seed = seed();
@@ -53,7 +54,7 @@ async fn a_namespace_behaves_like_an_empty_store() {
     }
     for index in 0..cases(SEQUENCES) {
         let mut sequence = sequences::generate(seed, index, STEPS);
-        // The hash covers the whole store.
+        // HashKV covers the whole store, including keys outside the namespace.
         sequence.retain(|step| !matches!(step, Step::HashKv(_)));
         for step in &mut sequence {
             if let Step::Txn(txn) = step {
@@ -70,8 +71,9 @@ async fn a_namespace_behaves_like_an_empty_store() {
     }
 }
 
-/// A transaction must not put a key that it also deletes. As in etcd, that check overlooks a deletion without an end.
-/// In a namespace, every range has an end.
+/// Gives each open-ended deletion in a transaction a range end. A transaction must not put a key that it also deletes.
+/// As in etcd, that check overlooks open-ended deletions, but in a namespace every range has an end, so the two sides
+/// would differ.
 fn close_deletions(txn: &mut TxnRequest) {
     for request in txn.success.iter_mut().chain(&mut txn.failure).filter_map(|op| op.request.as_mut()) {
         match request {

@@ -1,5 +1,6 @@
-//! Translates between a program and one server. Requests get the server's real revisions and lease ids. Answers get the
-//! program's lease ids again. They lose the ids and the term of the cluster, which differ between the two sides.
+//! Translates between an operation sequence and one server. Requests get the server's real revisions and lease IDs.
+//! Responses get the sequence's placeholder lease IDs back, and lose the cluster ID, member ID and raft term, which
+//! differ between the two sides.
 
 use decklog::wire::etcdserverpb::compare::TargetUnion;
 use decklog::wire::etcdserverpb::request_op::Request;
@@ -10,17 +11,17 @@ use decklog::wire::{EncodedKeyValue, Event};
 use crate::compat::response::StepResponse;
 use crate::compat::sequences::{FIRST_LITERAL_REVISION, SERVER_CHOSEN, Step};
 
-/// Resolves a program's numbers for one server.
+/// Maps the relative revisions and placeholder lease IDs of an operation sequence to those of one server.
 #[derive(Clone, Debug, Default)]
 pub struct Resolver {
-    /// The store's revision when the program started.
+    /// The store's revision when the operation sequence started.
     pub start_revision: i64,
     /// The lease ids that the server chose, in order.
     pub chosen_leases: Vec<i64>,
 }
 
 impl Resolver {
-    /// The step with the numbers for this server.
+    /// Returns the step with this server's real revisions and lease IDs.
     pub fn resolve(&self, step: &Step) -> Step {
         let mut step = step.clone();
         match &mut step {
@@ -42,7 +43,7 @@ impl Resolver {
         step
     }
 
-    /// The answer without the values that differ between any two clusters.
+    /// Removes the values that differ between any two clusters from a response.
     pub fn normalize(&self, mut response: StepResponse) -> StepResponse {
         if let Some(header) = response.header() {
             normalize_header(header);
@@ -55,7 +56,7 @@ impl Resolver {
             StepResponse::LeaseGrant(response) => self.normalize_lease(&mut response.id),
             StepResponse::LeaseTimeToLive(response) => {
                 self.normalize_lease(&mut response.id);
-                // etcd returns them in the random order of a hash map.
+                // etcd returns a lease's keys in the random order of a hash map.
                 response.keys.sort();
             }
             StepResponse::LeaseKeepAlive(response) => self.normalize_lease(&mut response.id),
@@ -72,7 +73,7 @@ impl Resolver {
         response
     }
 
-    /// The event with the program's lease ids.
+    /// Replaces the server-chosen lease IDs in an event with their placeholders.
     pub fn normalize_event(&self, mut event: Event) -> Event {
         self.normalize_pairs(event.kv.as_mut_slice());
         self.normalize_pairs(event.prev_kv.as_mut_slice());
@@ -128,7 +129,8 @@ impl Resolver {
         }
     }
 
-    /// Also encodes the pairs again, so that equal pairs have equal bytes.
+    /// Replaces server-chosen lease IDs with their placeholders, and re-encodes the pairs so that equal pairs have
+    /// equal bytes.
     fn normalize_pairs(&self, pairs: &mut [EncodedKeyValue]) {
         for pair in pairs {
             let mut decoded = pair.decode().expect("a server sends pairs that can be decoded");

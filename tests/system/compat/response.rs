@@ -1,4 +1,4 @@
-//! The whole answer of a server to one request.
+//! One type for a server's response to any unary request or lease renewal, including errors.
 
 use decklog::wire::etcdserverpb::{
     CompactionResponse, DeleteRangeResponse, HashKvResponse, LeaseGrantResponse, LeaseKeepAliveResponse,
@@ -7,7 +7,7 @@ use decklog::wire::etcdserverpb::{
 };
 use tonic::{Code, Response, Status};
 
-/// The highest difference in remaining lease times of the two servers, in seconds.
+/// The maximum difference, in seconds, between the remaining TTLs that the two servers report for a lease.
 const TTL_TOLERANCE: u64 = 2;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -27,7 +27,7 @@ pub enum StepResponse {
 }
 
 impl StepResponse {
-    /// The answer from the result of a client's call.
+    /// Converts the result of a gRPC call. `wrap` is the variant for a successful response.
     pub fn from_result<T>(result: Result<Response<T>, Status>, wrap: fn(T) -> Self) -> Self {
         match result {
             Ok(response) => wrap(response.into_inner()),
@@ -52,7 +52,7 @@ impl StepResponse {
         }
     }
 
-    /// The answer's type, or the error's code and text.
+    /// Returns the name of the response's variant, or the error's code and text.
     pub fn kind(&self) -> String {
         match self {
             Self::Failed { code, text } => format!("{code:?}: {text}"),
@@ -67,7 +67,7 @@ impl StepResponse {
         }
     }
 
-    /// Whether the answers are equal, apart from small differences in remaining lease times.
+    /// Checks whether two responses are equal, apart from small differences in the remaining TTL of a lease.
     pub fn matches(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::LeaseTimeToLive(one), Self::LeaseTimeToLive(two)) => {

@@ -1,4 +1,4 @@
-//! Runs one program on both servers, step by step, and stops at the first difference.
+//! Runs one operation sequence on both servers, step by step, and stops at the first difference.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +13,7 @@ use crate::compat::side::Side;
 use crate::compat::watching::first_difference;
 use crate::support::server::Server;
 
-/// The time for a crashed server to end.
+/// How long to wait for a crashed server to exit.
 const EXIT_DEADLINE: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -22,7 +22,7 @@ pub struct ServerPair {
     pub etcd: Side,
     pub decklog: Side,
     pub comparison: Comparison,
-    /// The number of answers of each kind. It shows how much of the API the programs reach.
+    /// The number of responses of each kind, which shows how much of the API the sequences cover.
     pub response_counts: BTreeMap<String, usize>,
 }
 
@@ -49,7 +49,7 @@ impl fmt::Display for Exits {
     }
 }
 
-/// The first different answers of the servers.
+/// The first pair of responses in which the servers differ.
 #[derive(Debug)]
 pub struct Difference {
     /// The index of the step, or the number of steps when the difference came after the last one.
@@ -77,7 +77,7 @@ impl ServerPair {
         self.start_sequence(sequence.len()).await
     }
 
-    /// Prepares two new servers for programs.
+    /// Prepares two new servers for running operation sequences.
     ///
     /// # Errors
     /// A server refuses the preparation.
@@ -85,7 +85,7 @@ impl ServerPair {
         tokio::try_join!(self.etcd.compact_first(), self.decklog.compact_first()).map(drop)
     }
 
-    /// The exits of servers that have ended. Waits for a server that is about to end.
+    /// Waits until a server exits or the deadline passes. Returns the last log lines of the servers that have exited.
     pub async fn exits(&mut self) -> Exits {
         let mut poll = tokio::time::interval(POLL_INTERVAL);
         let deadline = Instant::now() + EXIT_DEADLINE;
@@ -99,7 +99,7 @@ impl ServerPair {
         }
     }
 
-    /// Begins a program. Both servers must be at the same revision.
+    /// Resets both sides for a new operation sequence, and checks that they are at the same revision.
     async fn start_sequence(&mut self, step: usize) -> Result<(), Difference> {
         let started = tokio::join!(self.etcd.start_sequence(), self.decklog.start_sequence());
         both_succeeded(step, started)?;

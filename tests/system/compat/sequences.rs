@@ -1,8 +1,8 @@
-//! Random programs: the requests for both servers, made from a seed.
+//! Generates operation sequences from a seed: the random requests that both servers receive.
 //!
-//! A program does not know the store that it runs on. Small positive revisions in its requests count from the store's
-//! revision at its start. Lease ids from `SERVER_CHOSEN` on refer to leases whose ids the server chose. `resolve`
-//! replaces both by real numbers.
+//! A sequence is independent of the store that it runs on. Small positive revisions in its requests are relative to the
+//! store's revision at the start of the sequence. Lease IDs from `SERVER_CHOSEN` on are placeholders for IDs that the
+//! server chose. `resolve` replaces both with real numbers.
 
 pub mod kv;
 pub mod lease;
@@ -17,9 +17,9 @@ use decklog::wire::etcdserverpb::{
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// Revisions from here on are sent as they are. Smaller positive ones count from the program's start.
+/// Revisions from this one on are sent unchanged. Smaller positive ones are relative to the start of the sequence.
 pub const FIRST_LITERAL_REVISION: i64 = 1_000_000_000;
-/// Lease id `SERVER_CHOSEN + n` refers to the n-th lease of the program whose id the server chose.
+/// Lease ID `SERVER_CHOSEN + n` stands for the n-th lease ID that the server chose during the sequence.
 pub const SERVER_CHOSEN: i64 = 5_000_000_000;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -47,7 +47,7 @@ pub enum Step {
 }
 
 impl Step {
-    /// Whether a member may answer from its own state.
+    /// Checks whether a member may serve the step from its local state, which can be stale.
     pub fn is_local(&self) -> bool {
         match self {
             Self::Range(request) => request.serializable,
@@ -69,15 +69,15 @@ impl Step {
     }
 }
 
-/// Generates the steps of one program.
+/// Generates the steps of one operation sequence.
 pub struct Generator {
     random: StdRng,
     prefix: String,
-    /// The number of the current step. About this many revisions exist.
+    /// The index of the current step, from which the number of existing revisions is estimated.
     step: usize,
 }
 
-/// The `index`-th program of a seed, with `steps` steps. It is always the same.
+/// Generates the `index`-th operation sequence of a seed, with `steps` steps. The result is deterministic.
 pub fn generate(seed: u64, index: u64, steps: usize) -> Vec<Step> {
     let mut generator = Generator::new(seed, index);
     (0..steps)
@@ -119,7 +119,7 @@ impl Generator {
         choices[self.random.random_range(0..choices.len())].clone()
     }
 
-    /// Mostly one of a few keys, so that the requests of a program affect each other. Rarely empty.
+    /// Picks one of a few keys, so that the requests of a sequence affect each other. Rarely, the key is empty.
     pub fn key(&mut self) -> bytes::Bytes {
         if self.one_in(60) {
             return bytes::Bytes::new();
@@ -129,7 +129,8 @@ impl Generator {
         [self.prefix.as_bytes(), suffix].concat().into()
     }
 
-    /// Empty for one key, the end of all keys, the end of the prefix, `key` itself, or another key.
+    /// Picks a range end: none (a single key), the end of all keys, the end of the prefix, `key` itself, or another
+    /// key.
     pub fn range_end(&mut self, key: &[u8]) -> bytes::Bytes {
         match self.below(12) {
             0..5 => bytes::Bytes::new(),
@@ -140,7 +141,7 @@ impl Generator {
         }
     }
 
-    /// Zero, negative, far in the future, or up to about the current revision.
+    /// Picks a revision: zero, negative, far in the future, or up to about the current revision.
     pub fn revision(&mut self) -> i64 {
         match self.below(16) {
             0..5 => 0,

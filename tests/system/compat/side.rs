@@ -24,7 +24,7 @@ pub struct Side {
     /// Chooses the member for a request.
     random: SmallRng,
     pub resolver: Resolver,
-    /// The store's revision and the highest compacted one, as far as answers show.
+    /// The store's revision, as far as responses show. `compacted` is the highest compacted revision.
     revision: i64,
     compacted: i64,
     streams: Option<WatchStreams>,
@@ -63,7 +63,7 @@ impl Side {
         Ok(())
     }
 
-    /// Sends a request other than a watch, and normalizes the answer.
+    /// Sends a request other than a watch, and normalizes the response.
     pub async fn call(&mut self, step: &Step) -> StepResponse {
         let step = self.resolver.resolve(step);
         if step.is_local()
@@ -164,7 +164,7 @@ impl Side {
         self.any_member().kv.compact(CompactionRequest { revision: 1, physical: true }).await.map(drop)
     }
 
-    /// Begins a program, whose revisions count from the current one.
+    /// Starts an operation sequence, whose revisions are relative to the store's current revision.
     pub async fn start_sequence(&mut self) -> Result<(), Status> {
         let request = RangeRequest { key: "x".into(), ..Default::default() };
         let header = self.any_member().kv.range(request).await?.into_inner().header.unwrap_or_default();
@@ -181,7 +181,7 @@ impl Side {
         let deleted = self.any_member().kv.delete_range(everything).await?.into_inner();
         let revision = deleted.header.unwrap_or_default().revision;
         match self.any_member().kv.compact(CompactionRequest { revision, physical: true }).await {
-            Err(status) if status.code() == Code::OutOfRange => {} // the program has compacted this revision
+            Err(status) if status.code() == Code::OutOfRange => {} // already compacted by the sequence
             other => drop(other?),
         }
         self.catch_up().await?;

@@ -111,7 +111,7 @@ impl Gateway {
     }
 }
 
-/// The messages of a JSON answer, framed for gRPC.
+/// Converts a JSON response of the gateway into framed gRPC messages, or into its error status.
 pub fn decode_response(method: &MethodDescriptor, text: &[u8]) -> Result<Vec<Bytes>, Status> {
     let mut messages = Vec::new();
     for value in serde_json::Deserializer::from_slice(text).into_iter::<Value>() {

@@ -1,5 +1,5 @@
-//! The watch streams of one side. They run the watch steps of a program and record all responses. Two rules hold for
-//! every server: all events come within a deadline, and the events of a revision come together.
+//! The watch streams of one side of a comparison. They run the watch steps of an operation sequence and record all
+//! responses. Every server must deliver all events within a deadline, and the events of a revision together.
 
 mod expected;
 mod log;
@@ -27,12 +27,13 @@ const DELIVERY_DEADLINE: Duration = Duration::from_secs(30);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 const REQUEST_QUEUE: usize = 16;
 
-/// The start of a watch decides its stream. A server answers progress requests by the starts of all watches of a
-/// stream.
+/// Stream indexes. Watches are grouped into streams by start revision, because whether a server responds to a progress
+/// request depends on the start revisions of all watches on the stream.
 pub const PAST: usize = 0;
 pub const FUTURE: usize = 1;
 pub const COMPACTED: usize = 2;
-/// Has one watch of all keys from the program's start. It shows the events that the other watches must deliver.
+/// The stream with a single watch on all keys from the start of the sequence. It shows the events that the other
+/// watches must deliver.
 const REFERENCE: usize = 3;
 /// Each stream has its own channel.
 pub const STREAMS: usize = 4;
@@ -91,7 +92,7 @@ impl WatchStreams {
         self.streams[stream].cancel(id).await
     }
 
-    /// Requests progress when the store is at `revision`. Waits for the answer if the server must give one.
+    /// Requests progress when the store is at `revision`. Waits for the response if the server must send one.
     pub async fn progress(&mut self, stream: usize, revision: i64) -> Result<(), Status> {
         self.streams[stream].progress(revision).await
     }
@@ -112,7 +113,7 @@ impl WatchStreams {
         Ok(())
     }
 
-    /// All deliveries, with the program's lease ids.
+    /// Returns everything that the streams have delivered, with placeholders for server-chosen lease IDs.
     pub fn deliveries(&self, resolver: &Resolver) -> Deliveries {
         self.streams.iter().map(|stream| stream.log.normalize(resolver)).collect()
     }
@@ -156,7 +157,8 @@ impl Stream {
             .await
     }
 
-    /// Waits until the server reports that all watches of the stream are in sync. Before that, it may not answer.
+    /// Repeats progress requests until the server responds, which it does only once all watches of the stream are in
+    /// sync.
     async fn wait_until_in_sync(&mut self) -> Result<(), Status> {
         let seen = self.log.progress_revisions().len();
         self.log.start_polling();

@@ -1,5 +1,6 @@
-//! Compares flags with flags.json: names, groups, defaults. Every form of a flag must have the same effect.
-//! Each flag is honoured, ignored with a warning, or refused, as our table of flags has it.
+//! Compares the names, groups and defaults of flags with `flags.json`. A setting must have the same effect as an
+//! argument, an environment variable and a configuration file key. Each flag must be honoured, ignored with a warning,
+//! or refused, as Decklog's flag table specifies.
 
 mod old;
 mod sample;
@@ -124,14 +125,14 @@ fn auto_changes_only_the_default_of_promote_when_ready() {
     assert!(!promotes(&["--promote-when-ready=false"]));
 }
 
-/// envtest passes the flag only if a line of the help begins with it.
+/// Kubernetes' envtest passes `--unsafe-no-fsync` only if a line of the help begins with that flag.
 #[test]
 fn the_help_lists_unsafe_no_fsync() {
     let help = Command::new(decklog_program()).arg("--help").output().expect("the program runs").stdout;
     assert!(String::from_utf8_lossy(&help).lines().any(|line| line.trim().starts_with("--unsafe-no-fsync ")));
 }
 
-/// Prevents this bug: 0 was refused, or meant "as often as possible".
+/// Regression test: a zero value was refused, or meant "as often as possible".
 #[test]
 fn zero_means_the_default_as_in_etcd() {
     for (flag, zero) in [
@@ -158,7 +159,7 @@ fn all_forms_of_a_flag_are_equivalent() {
         let variable = variable(flag);
         let by_variable = outcome(&sample.with_companions(&[]), &[(&variable, &sample.value)]);
         assert_eq!(plain(by_variable), expected, "{variable}={}", sample.value);
-        // Next to a file, a setting is obeyed, or a warning names it.
+        // With `--config-file`, an argument or variable must either take effect or cause a warning.
         let other_file = temp_dir.path().join("other");
         std::fs::write(&other_file, "name: default").expect("the file can be written");
         let file_flag = format!("--config-file={}", other_file.display());
@@ -365,7 +366,8 @@ fn repeated_gates_add_up_and_other_repeats_warn() {
     assert!(of(&["--data-dir=~/d"]).contains("an unexpanded ~"));
 }
 
-/// Each sample is tried without the flags that it needs.
+/// A flag that is set without its companions (the other flags that it needs) must still change the configuration, warn
+/// or fail.
 #[test]
 fn no_flag_is_silently_ignored_without_its_companions() {
     for flag in flags::all() {

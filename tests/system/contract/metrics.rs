@@ -1,5 +1,5 @@
-//! Compares the names, types, labels and buckets of metrics with metrics.json. Their values must match the requests
-//! before, and those of real etcd after the same requests.
+//! Compares the names, types, labels and buckets of metrics with `metrics.json`. Their values must reflect the requests
+//! that were sent, and match those of real etcd after the same requests.
 
 mod values;
 mod work;
@@ -68,7 +68,8 @@ async fn metric_definitions_match_etcd() {
     assert_same("metrics", &in_etcd, &in_decklog);
 }
 
-/// These metrics come from Go's gRPC middleware. Every RPC and code has a time series from the start.
+/// In etcd, the `grpc_server_*` metrics come from Go's gRPC middleware. Every RPC and code has a time series from
+/// startup.
 #[tokio::test]
 async fn every_rpc_has_metrics_from_the_start() {
     let server = MeasuredServer::decklog(&["--metrics=extensive"]).await;
@@ -102,7 +103,7 @@ async fn every_rpc_has_metrics_from_the_start() {
     }
 }
 
-/// After the same requests, Decklog has every metric of etcd 3.5 except those in `NOT_OURS`.
+/// After the same requests, Decklog has every metric of etcd 3.5 except those in `NOT_IN_DECKLOG`.
 #[tokio::test]
 async fn no_metric_of_etcd_is_missing() {
     let Some(etcd) = peer_or_skip("no_metric_of_etcd_is_missing", "etcd") else { return };

@@ -59,7 +59,8 @@ async fn health_service_matches_etcd() {
     assert_eq!(from_decklog, health_responses(&server.channel).await, "decklog, then etcd");
 }
 
-/// The answers of `Check`, the first answers of `Watch`, and the answer of `List`.
+/// Queries the health service. Returns the responses to `Check`, the first responses to `Watch`, and the response to
+/// `List`.
 async fn health_responses(channel: &Channel) -> Vec<String> {
     let mut client = HealthClient::new(channel.clone());
     let status =

@@ -29,7 +29,8 @@ fn wire_format_matches_etcd() {
     assert_same("messages, enums and services", &expected, &decklog_definitions(&descriptors()));
 }
 
-/// The build does not generate these messages from `proto/`. Each field, encoded by its descriptor, must survive them.
+/// `KeyValue` and `Event` are handwritten, not generated from `proto/`. Each field, encoded by its descriptor, must
+/// survive a round trip through them.
 #[test]
 fn handwritten_messages_match_their_descriptors() {
     let pool = descriptors();

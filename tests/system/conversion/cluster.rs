@@ -1,4 +1,4 @@
-//! Three members move while all of them are stopped.
+//! Migrates a three-member cluster offline, with all members stopped.
 
 use std::process::Command;
 
@@ -28,7 +28,7 @@ pub async fn start(members: [Launch; 3]) -> [Server; 3] {
     servers
 }
 
-/// The contents without the member's own id. They must be the same on all members.
+/// Checks that all members have the same contents apart from their member IDs, and returns those contents.
 pub fn common_contents(etcd: &Etcd, members: &[Launch; 3]) -> Vec<String> {
     let [first, rest @ ..] = members.each_ref().map(|member| {
         let mut lines = etcd.contents(member);
@@ -39,7 +39,8 @@ pub fn common_contents(etcd: &Etcd, members: &[Launch; 3]) -> Vec<String> {
     first
 }
 
-/// Kills the members in turn, so that their logs end with different entries.
+/// Kills the members one after another under load, so that their raft logs end with different entries. Returns the keys
+/// of the acknowledged puts.
 async fn kill_under_load(servers: [Server; 3]) -> Vec<String> {
     let load = Load::start(&servers.each_ref(), 100);
     load.wait_for_more(300).await;
@@ -62,7 +63,7 @@ async fn members_with_unequal_logs_migrate_and_roll_back() {
     let list = etcd.ctl(&members[0], "member list");
     let mut keys = kill_under_load(servers).await;
 
-    // No election comes between these two, so the export has to write the uncommitted entries.
+    // No election happens between the import and the export, so the export has to write the uncommitted entries.
     convert_all("import", &members);
     convert_all("export", &members);
     keys.extend(kill_under_load(start(members.clone()).await).await);

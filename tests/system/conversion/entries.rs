@@ -1,4 +1,5 @@
-//! Entries that Decklog's own rules would treat differently, and the things that an export must tell.
+//! Tests conversions of etcd log entries that Decklog's own rules would treat differently, and the warnings that an
+//! export must print.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -30,7 +31,7 @@ async fn as_user<T>(server: &Server, user: &str, message: T) -> tonic::Request<T
     request
 }
 
-/// A put within this number of transactions.
+/// Wraps a put in `depth` nested transactions.
 fn nested_put(put: pb::PutRequest, depth: usize) -> pb::TxnRequest {
     let txn = |request| pb::TxnRequest {
         success: vec![pb::RequestOp { request: Some(request) }],
@@ -63,7 +64,8 @@ async fn ambiguous_entry_needs_the_patch_version() {
     for (version, has_key) in [(version.clone(), is_acknowledged), (format!("{}0", &version[..4]), true)] {
         let launch = copy_of(&launch);
         convert(&format!("import --etcd-version={version}"), &launch);
-        // These names are the fixture of that folder. The flag also replaces them in a converted directory.
+        // This pins the file names in `member/etcd-versions`. `--etcd-version` also replaces them in a converted
+        // directory.
         let names = || names_in(&launch.data_dir().join("member/etcd-versions"));
         assert_eq!(names(), [version.as_str()]);
         convert("import --etcd-version=3.7.1", &launch);
@@ -165,7 +167,7 @@ async fn non_utf8_names_survive_import_and_export() {
         assert!(output.status.success(), "{output:?}");
         output.stdout
     };
-    // One user gets into the database, and one only into the log.
+    // One user gets into etcd's database, and one only into its WAL.
     let server = Server::launch(etcd.launch(&[])).await;
     for words in [&b"role add caf\xe9"[..], b"user add ren\xe9:a", b"user grant-role ren\xe9 caf\xe9"] {
         ctl(&server.launch, words);
@@ -195,7 +197,7 @@ async fn export_leaves_an_unreadable_entry_to_etcd() {
         Server::launch(as_decklog(&first.stop().await, &["--take-over", "--mix-with-untested-etcd"])).await;
     wait_until_readable(&etcd, &members[0]).await;
     let txn = nested_put(pb::PutRequest { key: "deep".into(), ..Default::default() }, 300);
-    // The answer is too deep for this client.
+    // Ignore the result, because the response is nested too deeply for this client to decode.
     drop(KvClient::new(second.channel.clone()).txn(txn).await);
     let (status, launch) = decklog.ended().await;
     assert!(!status.success() && launch.log().contains("decklog export"), "{}", launch.log());
@@ -217,13 +219,14 @@ async fn short_lease_gets_the_time_that_etcd_granted() {
     let launch = server.kill();
     use_database_of(&earlier, &launch);
     assert_eq!(granted.get_ref().ttl, 3);
-    // The flag decides, as in etcd. With this one, the lease cannot end during the test.
+    // As in etcd, `--election-timeout` determines the minimum TTL. With this value, the lease cannot expire during the
+    // test.
     let server = Server::launch(as_decklog(&launch, &["--take-over", "--election-timeout=40000"])).await;
     let text = etcd.ctl(&server.launch, "lease timetolive 7");
     assert!(text.contains("granted with TTL(60s)"), "{text}");
 }
 
-/// The id in the lease's row is changed, so that its key names a lease that etcd lacks.
+/// Changes the ID of a lease in etcd's database file, so that the attached key refers to a lease that does not exist.
 #[tokio::test]
 async fn missing_lease_stays_missing_for_etcds_entries() {
     let Some(etcd) = Etcd::or_skip("missing_lease_stays_missing_for_etcds_entries") else { return };
@@ -281,7 +284,7 @@ async fn export_reports_the_quota_and_v2_data() {
         );
         assert!(text.contains("keys under /v2/"), "{text}");
     }
-    // etcd changes the packed pages.
+    // Check that etcd can modify the tightly packed pages of the exported database.
     let server = Server::launch(launch.clone()).await;
     ctl_all(&etcd, &launch, "put k 1, compact --physical 150, put k 2, defrag");
     assert_eq!(etcd.ctl(&server.launch, "get k --rev=200 --print-value-only").len() as u64, BYTES + 1);

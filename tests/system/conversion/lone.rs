@@ -1,4 +1,4 @@
-//! A member without others goes to Decklog and back.
+//! Migrates a single-member cluster from etcd to Decklog and back.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -11,10 +11,11 @@ use super::{Etcd, Load, as_decklog, assert_has_keys, convert, copy_of, names_in,
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
 
-/// With these flags, etcd's database lacks all writes since its start.
+/// Flags that delay etcd's backend commits, so that its database lacks all writes since startup.
 const LATE_DATABASE: [&str; 2] = ["--backend-batch-interval=1h", "--backend-batch-limit=1000000"];
 
-/// Checks that Decklog serves what etcd would, and that etcd serves Decklog's later writes. Returns the first contents.
+/// Migrates a member to Decklog, runs the etcdctl command `change`, and migrates it back. Checks that Decklog serves
+/// what etcd would, and that etcd then serves the change. Returns the contents before the change.
 async fn round_trip(etcd: &Etcd, launch: &Launch, change: &str) -> Vec<String> {
     let expected = etcd.contents_after_start(&copy_of(launch)).await;
     let server = Server::launch(as_decklog(launch, &["--take-over"])).await;
@@ -44,7 +45,7 @@ async fn member_killed_under_load_keeps_acknowledged_writes() {
     server.kill();
     let keys = load.finish().await;
     assert_has_keys(&round_trip(&etcd, &launch, "del leased").await, &keys);
-    // The second import finds the folders of the first one.
+    // The second import finds the directories that the first round trip left.
     round_trip(&etcd, &launch, "put again 1").await;
     let kept = ["member", "member.decklog-1", "member.decklog-2", "member.etcd-1", "member.etcd-2"];
     assert_eq!(names_in(&launch.data_dir()), kept);
@@ -53,7 +54,8 @@ async fn member_killed_under_load_keeps_acknowledged_writes() {
     assert!(log.contains(&"etcd-2".to_owned()) && log.contains(&"decklog-2".to_owned()), "{log:?}");
 }
 
-/// The text is the fixture of that file. It counts only for the member that it names.
+/// Pins the format of `member/decklog-incarnation`, in which an export saves the data directory's random ID. An import
+/// reuses that ID only if the file has the same member ID.
 #[tokio::test]
 async fn an_import_takes_the_incarnation_of_the_export() {
     let server = Server::start(decklog_program(), &[]).await;
@@ -137,7 +139,8 @@ async fn stopped_member_converts_once_and_keeps_links() {
     assert_eq!(etcd.contents_after_start(&launch).await, expected);
 }
 
-/// The restore has no `--data-dir` in etcdctl 3.5, and neither has the server.
+/// Without `--data-dir`, a restore by etcdctl 3.5 writes to `NAME.etcd`. Decklog must serve that directory without
+/// `--data-dir` or `--take-over`.
 #[tokio::test]
 async fn restored_directory_needs_no_flag() {
     let Some(etcd) = Etcd::or_skip("restored_directory_needs_no_flag") else { return };
@@ -167,7 +170,8 @@ async fn restored_directory_needs_no_flag() {
     assert!(expected.contains(&"\"Revision\" : 1002".to_owned()) && !directory.join("one.decklog").exists());
 }
 
-/// The first release with format 7 imported this member of etcd 3.5. Its cluster also has a learner, which never ran.
+/// The fixture is an etcd 3.5 member that the first release with format 7 imported. Its cluster also has a learner,
+/// which never ran.
 #[tokio::test]
 async fn stored_directory_with_entries_of_etcd_opens() {
     let launch = Launch::new(decklog_program(), &[]);
@@ -185,7 +189,7 @@ async fn stored_directory_with_entries_of_etcd_opens() {
     assert!(convert("export", &server.stop().await).contains("members: 2"));
 }
 
-/// The first releases have no `member/`.
+/// The first releases kept their files directly in the data directory, without `member/`.
 #[tokio::test]
 async fn directory_of_a_first_release_is_exported() {
     let Some(etcd) = Etcd::or_skip("directory_of_a_first_release_is_exported") else { return };
@@ -199,7 +203,8 @@ async fn directory_of_a_first_release_is_exported() {
         fs::rename(member.join(&name), data.join(&name)).expect("the entry can be moved");
     }
     fs::remove_dir(member).expect("the folder is empty");
-    // etcd can start next to these files, as an empty member. That must not take their place.
+    // etcd can start next to these files, as an empty member. A conversion must not replace the real data with that
+    // member.
     let both = copy_of(&launch);
     Server::launch(etcd.as_etcd(&both)).await.kill();
     for words in ["import", "export"] {

@@ -1,4 +1,5 @@
-//! Directories that cannot be converted stay as they are. An unfinished last write is no damage.
+//! Checks that data directories that cannot be converted stay unchanged. A torn last write does not count as
+//! corruption.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -105,7 +106,7 @@ async fn lost_snap_file_is_replaced_by_an_earlier_one() {
     for launch in [&missing, &damaged] {
         assert_eq!(etcd.contents_after_start(&as_decklog(launch, &["--take-over"])).await, expected);
     }
-    // The log of an export begins with its only snapshot.
+    // The WAL of an export begins at its only snapshot.
     convert("export --to=3.5", &damaged);
     open(&snap_file(&damaged.data_dir())).set_len(0).expect("the file can be changed");
     assert_refused("import", &damaged, "no earlier .snap file can replace it");
@@ -176,7 +177,7 @@ async fn unfinished_last_write_is_dropped() {
 #[tokio::test]
 async fn v2_keys_are_reported() {
     let Some(etcd) = Etcd::or_skip("v2_keys_are_reported") else { return };
-    // The key is in the log first, and later in a snapshot.
+    // The key is first in etcd's WAL, and later in a snapshot.
     let server = Server::launch(etcd.launch(&["--enable-v2", "--snapshot-count=10"])).await;
     let request = "PUT /v2/keys/old/key?value=1 HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
     assert_eq!(

@@ -1,4 +1,4 @@
-//! A standby whose data differs from the voters' takes itself out of service, and the voters do not notice.
+//! Tests that a standby whose data differs from the voters' takes itself out of service, without affecting the voters.
 
 use std::time::Duration;
 
@@ -11,8 +11,9 @@ const DIVERGED: &str = "decklog_standby_diverged";
 const ETCD_HASHES: &str = "etcd_mvcc_hash_rev_duration_seconds_count";
 const VALUES: [&str; 2] = ["the first value", "the other value"];
 
-/// Restarts etcd with its check at the start, and with the second value in place of the first. bbolt has no checksums
-/// of values, so this makes a standby differ from all these voters.
+/// Restarts the etcd voters with their initial corruption check enabled, after replacing `VALUES[0]` with `VALUES[1]`
+/// in their database files. bbolt does not checksum values, so the voters accept the change, and a standby then differs
+/// from all of them.
 async fn restart_with_other_value(voters: Vec<Server>) -> Vec<Server> {
     let mut launches = Vec::new();
     for voter in voters {
@@ -69,7 +70,7 @@ async fn check_with_etcd_voters(count: usize) {
     until("the write stays unsaved", async || standby.metric("decklog_backup_unsaved_seconds") >= 5.0).await;
     assert_eq!((alarms(&voters[0]).await, voters[0].metric(ETCD_HASHES)), (vec![], hashes));
 
-    // Neither a stop nor a restart may save the write.
+    // A diverged standby must not back up the late write, even during a shutdown or after a restart.
     let standby = Server::launch(standby.stop().await).await;
     check_is_out_of_service(&standby).await;
     let launch = standby.stop().await;
@@ -102,7 +103,7 @@ async fn a_large_standby_is_checked_only_by_compactions() {
     let standby =
         Server::launch(add_standby(&voters[0], &[STARTUP_CHECK, "--compact-hash-check-time=100ms"]).await)
             .await;
-    // The size of the store does not include writes that are still buffered, and a stop writes them.
+    // The store's size excludes writes that are still buffered, so shut the standby down to write them out.
     let (launch, hashes) = (standby.stop().await, voters[0].metric(ETCD_HASHES));
     let standby = Server::launch(launch).await;
     assert_eq!(voters[0].metric(ETCD_HASHES), hashes);
@@ -116,7 +117,8 @@ async fn a_large_standby_is_checked_only_by_compactions() {
     .await;
     assert_eq!(alarms(&voters[0]).await, [0; 0]);
 
-    // A start compares nothing at this size, so only the data directory remembers the difference.
+    // The startup check is skipped for a store of this size, so the standby knows of the divergence only from its data
+    // directory.
     let standby = Server::launch(with_flag(&standby.stop().await, "--compact-hash-check-time=1h")).await;
     check_is_out_of_service(&standby).await;
     let (status, launch) = Server::spawn(with_flag(&standby.kill(), "--standby=false")).ended().await;
@@ -127,7 +129,8 @@ async fn a_large_standby_is_checked_only_by_compactions() {
     assert!(warning.contains("warning: this standby's data differs"), "{warning}");
 }
 
-/// The standby gets its snapshot from the leader. If that is the wrong voter, the other two outvote the standby.
+/// The standby receives its snapshot from the leader. If the leader is the corrupt voter, the two intact voters outvote
+/// the standby.
 #[tokio::test]
 async fn only_a_majority_of_voters_outvotes_a_standby() {
     let snapshots = DivergentSnapshots::new().await;

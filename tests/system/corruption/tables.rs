@@ -1,9 +1,9 @@
-//! Members with the same keys, but other leases, users or roles.
+//! Tests the corruption checks with members that have the same keys, but different leases, users or roles.
 
 use super::*;
 use crate::cluster::releases::released_binary;
 
-/// The wrong snapshot follows the right one after this command.
+/// Saves the snapshot `right`, runs the etcdctl command `command`, and then saves the snapshot `wrong`.
 async fn snapshots_differing_by(command: &str) -> DivergentSnapshots {
     let (snapshots, server) = (
         DivergentSnapshots::without_snapshots(),

@@ -1,4 +1,5 @@
-//! The route `/members/hashkv` between Decklog and real etcd, in both directions, and its effects in a mixed cluster.
+//! Tests the peer route `/members/hashkv` between Decklog and real etcd, in both directions, and its effects in a mixed
+//! cluster.
 
 use std::io::Write;
 use std::net::Shutdown;
@@ -6,19 +7,19 @@ use std::net::Shutdown;
 use super::*;
 use crate::support::peers::peer_or_skip;
 
-/// The answer to a request with these header lines and this body, without what differs between servers.
+/// Sends a request to `/members/hashkv`. Returns the response as text, without the parts that differ between servers.
 fn request_hash(server: &Server, method: &str, headers: &str, body: &str) -> String {
     let head =
         format!("{method} /members/hashkv HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n{headers}");
     let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
     let mut stream = http_client::connect(server.launch.peer_port);
     stream.write_all(request.as_bytes()).expect("the request is sent");
-    // etcd would keep the connection for seconds after some answers.
+    // Close the sending side, because etcd would keep the connection open for seconds after some responses.
     stream.shutdown(Shutdown::Write).expect("the connection is open");
     let response = http_client::read(&mut stream).expect("the member answers");
     let headers = ["content-type", "allow", "x-content-type-options"].map(|name| response.header(name));
     let has_cluster = response.header("x-etcd-cluster-id").is_some();
-    // etcd 3.5 lacks the last field.
+    // etcd 3.5 lacks the last field, `hash_revision`.
     let text = response.body.split(",\"hash_revision\"").next().unwrap_or_default().trim_end_matches('}');
     format!("{method} {body}: {} {headers:?} {has_cluster} {text}", response.status)
 }
@@ -50,7 +51,8 @@ async fn hashkv_route_matches_etcd() {
     assert_eq!(collect_responses(decklog_program()).await, collect_responses(&etcd).await);
 }
 
-/// etcd cannot join these members, but it has the ids of their third one.
+/// etcd cannot join the two Decklog members, but it is restored with the cluster ID and member ID of their third
+/// member. That suffices to exchange hashes.
 #[tokio::test]
 async fn etcd_and_decklog_check_each_other() {
     let Some(etcd) = peer_or_skip("etcd_and_decklog_check_each_other", "etcd") else { return };
@@ -77,7 +79,7 @@ async fn etcd_and_decklog_check_each_other() {
     }
 }
 
-/// Three members of etcd that have had a leader. The last one has the wrong value.
+/// Starts three etcd members, the last of them with the wrong value, and waits until each accepts a write.
 async fn start_etcd_cluster(snapshots: &DivergentSnapshots, etcd: &Path) -> Vec<Server> {
     let servers =
         start_all(&snapshots.restore(&["right", "right", "wrong"].map(|value| (etcd, value)), &[])).await;
@@ -91,7 +93,7 @@ async fn prepare_take_over(server: Server) -> Launch {
     Launch { program: decklog_program().to_owned(), ..with_flag(&server.stop().await, "--take-over") }
 }
 
-/// No flag asks for a check.
+/// In a mixed cluster, a Decklog member checks its data at startup, although no flag enables the check.
 #[tokio::test]
 async fn a_mixed_member_that_differs_does_not_start() {
     let Some(etcd) = peer_or_skip("a_mixed_member_that_differs_does_not_start", "etcd") else { return };
@@ -104,7 +106,8 @@ async fn a_mixed_member_that_differs_does_not_start() {
     until("the others still write", async || put(&servers[0], "e", "new").await.is_ok()).await;
 }
 
-/// At its start, only one other member answers. So no majority shows which one is wrong.
+/// When the corrupt member starts, only one peer responds, so no majority shows which of the two is wrong. The member
+/// stops once the second peer returns.
 #[tokio::test]
 async fn a_mixed_member_stops_once_it_is_outvoted() {
     let Some(etcd) = peer_or_skip("a_mixed_member_stops_once_it_is_outvoted", "etcd") else { return };

@@ -1,5 +1,5 @@
-//! Power cuts during `decklog import` and `decklog export`. After each, exactly one of the two programs starts, and it
-//! has all data. The same command then finishes the conversion.
+//! Simulates power cuts during `decklog import` and `decklog export`. After each cut, either etcd or Decklog starts,
+//! never both, and has all data. Repeating the command then finishes the conversion.
 
 use std::fs;
 use std::path::Path;
@@ -19,7 +19,7 @@ use crate::support::seeds::{cases, seed};
 use crate::support::server::{Launch, Server};
 use crate::support::until::wait_for;
 
-/// Random cuts in each conversion, in addition to those around the exchange.
+/// The number of random cuts in each conversion, in addition to those around the atomic exchange of the directories.
 const CUTS: u64 = 2;
 const KEPT: [KeptChanges; 3] =
     [KeptChanges::None, KeptChanges::All, KeptChanges::Some { chunk_bytes: 512, probability: 0.5 }];
@@ -34,7 +34,7 @@ async fn power_cut_in_conversion_leaves_one_usable_format() {
         return;
     };
     let mut random = StdRng::seed_from_u64(seed());
-    // A log outside the data directory needs more steps than one inside.
+    // A WAL outside the data directory needs more steps than one inside.
     let server = Server::launch(etcd.launch(&["--wal-dir=log-disk"])).await;
     etcd.ctl(&server.launch, "put key kept");
     let launch = server.kill();
@@ -61,7 +61,7 @@ async fn power_cut_in_conversion_leaves_one_usable_format() {
     }
 }
 
-/// The numbers of the actions after which the power fails.
+/// Chooses the power cuts: the index of the action that each follows, and the unsynced changes that survive it.
 fn choose_cuts(actions: &[Action], random: &mut StdRng) -> Vec<(usize, KeptChanges)> {
     let is_exchange =
         |action: &Action| matches!(action, Action::Exchange { to, .. } if to.ends_with("member"));
@@ -72,7 +72,8 @@ fn choose_cuts(actions: &[Action], random: &mut StdRng) -> Vec<(usize, KeptChang
         (0..actions.len()).filter(is_step).map(|number| (number, KEPT[number % KEPT.len()])).collect();
     cuts.shuffle(random);
     cuts.truncate(cases(CUTS) as usize);
-    // The first sync after the exchange makes it durable, with nothing that was not synced before.
+    // Also cut at the directory exchange and after the next fsync, which makes the exchange durable but nothing else
+    // that is unsynced.
     cuts.extend([(exchange, KeptChanges::None), (exchange + 2, KeptChanges::None)]);
     cuts
 }
@@ -90,7 +91,7 @@ async fn check_after_cut(words: &str, etcd: &Launch) {
     assert_eq!(kinds_of_segments(&etcd.folder.path().join("log-disk")), 1);
 }
 
-/// Whether a program starts. If it does, it must have the data.
+/// Checks whether the binary of `launch` starts on the data directory. Panics if it starts without the data.
 async fn serves(launch: &Launch) -> bool {
     let mut server = Server::spawn(launch.clone());
     let mut client = KvClient::new(server.channel.clone());
@@ -106,7 +107,7 @@ async fn serves(launch: &Launch) -> bool {
     found.await.unwrap_or_else(|| panic!("the server neither serves nor ends:\n{}", launch.log()))
 }
 
-/// The names of etcd's segments are longer than those of Decklog's.
+/// Counts the WAL formats in a directory by the lengths of the segment names, which are longer in etcd than in Decklog.
 fn kinds_of_segments(wal_dir: &Path) -> usize {
     let segments = names_in(wal_dir).into_iter().filter(|name| name.ends_with(".wal"));
     segments.map(|name| name.len()).collect::<std::collections::BTreeSet<_>>().len()

@@ -1,5 +1,5 @@
-//! Damaged files. Garbage after the end of the log has no effect. A bit flip in flushed data has none either, or the
-//! start is refused with the name of the file.
+//! Tests startup on corrupted files. Garbage after the end of the WAL has no effect. A bit flip in fsynced data either
+//! has no effect, or startup fails with the name of the file.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -31,14 +31,15 @@ pub struct CrashedMember {
     random: StdRng,
 }
 
-/// The position of a record in the log.
+/// The position of a record in the WAL.
 struct RecordPosition {
     segment: String,
     offset: usize,
 }
 
 impl CrashedMember {
-    /// With `until_log_is_cut`, the log has removed its first segment, and only the store has that data.
+    /// Runs a new member under load and kills it. With `until_wal_truncated`, the load continues until the first WAL
+    /// segment is removed, so that only the store has its data.
     pub async fn new(seed: u64, until_wal_truncated: bool) -> Self {
         let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
         let (workload, random) = (Workload::new(WRITERS, seed), StdRng::seed_from_u64(seed));
@@ -47,7 +48,7 @@ impl CrashedMember {
         crashed
     }
 
-    /// Runs the server under load and kills it. A second start determines the outcome of uncertain requests.
+    /// Runs the server under load and kills it. A restart then determines the outcome of requests without a response.
     pub async fn run_and_kill(&mut self, until_wal_truncated: bool) {
         let member = Member::new(&self.data_dir());
         let process = member.start().await;
@@ -59,13 +60,13 @@ impl CrashedMember {
             tokio::time::timeout(TRUNCATION_DEADLINE, wait).await.expect("the log is cut under load");
         }
         self.workload = running.finish(async || process.kill()).await;
-        // This determines the outcome of uncertain requests once for all copies.
+        // Restart once here, so that all copies agree on the outcome of requests without a response.
         let process = member.start().await;
         self.workload.check(&process).await;
         process.kill();
     }
 
-    /// Starts and stops the server. Log and store then end with the same entry.
+    /// Starts the server and shuts it down cleanly, so that the WAL and the store end with the same entry.
     pub async fn start_and_stop(&self) {
         let ended = Member::new(&self.data_dir()).start().await.stop().await;
         assert!(ended.status.success(), "the server stopped with an error: {}\n{}", ended.status, ended.log);
@@ -96,7 +97,7 @@ impl CrashedMember {
         result
     }
 
-    /// The positions of the log's records, and of its end.
+    /// Returns the positions of the WAL's records, and of its end.
     fn record_positions(&self) -> (Vec<RecordPosition>, RecordPosition) {
         let disk =
             RealDisk::new(&self.data_dir().join("member/wal")).expect("the log's directory can be opened");
@@ -234,12 +235,12 @@ async fn bit_flips_in_store_are_harmless_or_refused() {
     println!("{refused} of {flips} starts refused, no effect in the others");
 }
 
-/// The file of the live database.
+/// Returns the main file of sled's live database.
 fn live_database(data: &Path) -> PathBuf {
     crate::support::directories::live_database(data).join("db")
 }
 
-/// The file with the newest full blocks.
+/// Returns the largest file in the store's block directory.
 fn last_blocks(data: &Path) -> PathBuf {
     let files = fs::read_dir(data.join("member/store/blocks-0")).expect("the store has blocks");
     let paths = files.map(|file| file.expect("a readable entry").path());

@@ -1,9 +1,9 @@
-//! A model of a disk, built from a trace. It creates the files that a power cut leaves. They have all synced changes,
-//! and none, all or some of the others.
+//! A model of a disk, built from a trace of file operations. It creates the files that a power cut would leave: all
+//! fsynced changes, and none, all or some of the others.
 //!
-//! The model assumes only what POSIX guarantees. A sync of a file makes its bytes durable. A sync of a directory makes
-//! the names in it durable, also those of directories. Other changes can survive sector by sector and name by name, in
-//! any order. A rename within a directory survives as a whole or not at all.
+//! The model assumes only what POSIX guarantees. An fsync of a file makes its bytes durable. An fsync of a directory
+//! makes its entries durable, including those of subdirectories. Other changes can survive sector by sector and entry
+//! by entry, in any order. A rename within a directory survives as a whole or not at all.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -17,7 +17,7 @@ use rand::rngs::StdRng;
 
 use crate::crash::trace::{Action, FileId, WrittenBytes};
 
-/// Bytes of a write to a created file. Pages of zeros stay holes.
+/// The unit in which the model writes files. Pages of zeros are skipped and stay holes.
 const PAGE: usize = 4096;
 const ZEROS: [u8; PAGE] = [0; PAGE];
 
@@ -25,9 +25,9 @@ const ZEROS: [u8; PAGE] = [0; PAGE];
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum KeptChanges {
     None,
-    /// As after `kill -9`.
+    /// Every change survives, as after `kill -9`.
     All,
-    /// Pieces of this size, each with this probability, in any order.
+    /// Each written chunk of `chunk_bytes` survives with `probability`, regardless of the order of the writes.
     Some {
         chunk_bytes: usize,
         probability: f64,
@@ -220,7 +220,7 @@ impl DiskModel {
         self.rename(path, NameChange { remove, set: vec![(name_of(path), file)] });
     }
 
-    /// Removes a path and all below it. Returns them as they are after a rename.
+    /// Removes `from` and all paths below it. Returns the paths that they have after a rename to `to`.
     fn take_paths(&mut self, from: &Path, to: &Path) -> Vec<(PathBuf, FileId)> {
         let taken = self.paths.extract_if(|path, _| path.starts_with(from));
         taken
@@ -287,7 +287,7 @@ impl Node {
     }
 }
 
-/// Like `resize`, which is slow without optimization.
+/// Truncates `bytes` or extends it with zeros. `Vec::resize` is too slow in unoptimized builds.
 fn set_length(bytes: &mut Vec<u8>, length: usize) {
     bytes.truncate(length);
     bytes.extend_from_slice(&vec![0; length - bytes.len()]);
@@ -326,7 +326,7 @@ fn bytes_after_cut<'a>(
     let mut lengths: Vec<usize> = lengths.collect();
     lengths.insert(0, durable.len());
     set_length(&mut bytes, longest);
-    // Each piece has only its first few changes, because a disk may hold an older state of a page.
+    // Each chunk keeps a prefix of its writes, because a disk may hold an older state of a page.
     let mut first_lost: HashMap<usize, Option<usize>> = HashMap::new();
     for (number, (_, change)) in pending.iter().enumerate() {
         let Change::Write(offset, written) = change else {
@@ -392,7 +392,7 @@ fn name_of(path: &Path) -> String {
     path.file_name().expect("the path has a name").to_str().expect("names in tests are UTF-8").to_owned()
 }
 
-/// Computes the same number as `trace.c`.
+/// Computes a file's ID from its inode and creation time, as `trace.c` does.
 fn id_of(path: &Path) -> FileId {
     let found = fs::symlink_metadata(path).expect("the file exists");
     let created = found.created().expect("the file system records creation times");

@@ -1,4 +1,4 @@
-//! Failing disks, whose syncs return errors. `bad_disk.c` causes them inside the process.
+//! Tests a disk whose fsyncs fail. `bad_disk.c` injects the errors into the server's process.
 
 use std::time::Duration;
 

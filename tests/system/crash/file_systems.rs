@@ -1,4 +1,4 @@
-//! Data on file systems that behave in unusual ways, and in copies with holes.
+//! Tests data directories on unusual file systems, sparse copies of them, and corruption that the page cache hides.
 
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -61,7 +61,7 @@ async fn compactions_free_space_on_fuse() {
     let [below, above] = [(); 2].map(|()| tempfile::tempdir().expect("a temporary directory"));
     let Some(mounted) = SmallDisk::fuse_over(below.path(), &above.path().join("fuse")) else { return };
     let process = Member::new(&mounted.path.join("data")).start().await;
-    // One value in five stays, so no file becomes empty by itself.
+    // One value in five stays live, so that no block file becomes empty unless its values are moved.
     for number in 1..=300 {
         let key = format!("key-{}", if number % 5 == 0 { number } else { 0 }).into();
         let put =
@@ -76,7 +76,8 @@ async fn compactions_free_space_on_fuse() {
     assert!(bytes < 10_000_000, "6 of 30 MB are in use, and take {bytes} bytes");
 }
 
-/// Changes the last occurrence of `pattern` in a file. The page cache keeps the old bytes.
+/// Corrupts the last occurrence of `pattern` in a file by writing to the disk image. The page cache keeps the old
+/// bytes.
 fn damage_on_device(disk: &SmallDisk, file: &Path, pattern: &[u8]) {
     let (cached, image) = (fs::read(file).expect("read"), disk.path.with_extension("image"));
     let offset = cached.windows(pattern.len()).rposition(|bytes| bytes == pattern).expect("the file has it");

@@ -1,4 +1,5 @@
-//! The space that a server frees, as its operator and an earlier release see it.
+//! Tests that compaction and defragmentation free disk space and erase old values, also when an earlier release runs on
+//! the same data.
 
 use std::process::Command;
 
@@ -36,7 +37,8 @@ async fn hash(server: &Server, revision: i64) -> u32 {
 #[tokio::test]
 async fn the_size_falls_after_a_restart_and_a_compaction() {
     let mut server = Server::start(decklog_program(), &[]).await;
-    // The start finds some dead bytes, so the cleaner waits for the verification.
+    // Leave some dead bytes for the restart to find, so that the cleaner (which frees them) waits until the data is
+    // verified.
     let revision = put(&server, (0..45).chain(0..3), "value").await;
     compact(&server, CompactionRequest { revision, physical: true }).await;
     let revision = put(&server, (0..3).cycle().take(450), "value").await;
@@ -46,7 +48,7 @@ async fn the_size_falls_after_a_restart_and_a_compaction() {
     let before = client.status(StatusRequest {}).await.expect("a status").into_inner().db_size;
     compact(&server, CompactionRequest { revision, physical: true }).await;
     let after = client.status(StatusRequest {}).await.expect("a status").into_inner().db_size;
-    // 10.5 MB are dropped, but sled begins another segment of 4 MiB at its first write after a start.
+    // The compaction drops 10.5 MB, but sled allocates another 4 MiB segment at its first write after startup.
     assert!(after < before - 6_000_000, "from {before} to {after} bytes");
 }
 
@@ -138,13 +140,14 @@ async fn an_earlier_release_finishes_a_partial_compaction() {
     assert!(!store_has(&server.stop().await, "secret"));
 }
 
-/// That release makes holes in the files, and this one shortens them.
+/// Release f974248 frees space by punching holes in block files, whereas the current build truncates them.
 #[tokio::test]
 async fn cleaner_is_compatible_with_an_earlier_release() {
     alternate_with_release("f974248", |round| (0..120).filter(|key| key % 5 != round).collect()).await;
 }
 
-/// That release keeps small blocks in rows, and this one in files. All values are small, and each turn leaves a few.
+/// Release 5d34dfa stores small blocks in sled rows, whereas the current build stores them in files. All values are
+/// small, and each round overwrites all but a few.
 #[tokio::test]
 async fn small_blocks_are_compatible_with_an_earlier_release() {
     alternate_with_release("5d34dfa", |round| {
@@ -153,8 +156,8 @@ async fn small_blocks_are_compatible_with_an_earlier_release() {
     .await;
 }
 
-/// In each turn, the server overwrites these keys and compacts. Its hashes must be those of a twin that never changes
-/// its program.
+/// Runs one member alternately with the release `commit` and the current build. In each round, the member overwrites
+/// `keys(round)` and compacts. Its hashes must match those of a reference member that always runs the release.
 async fn alternate_with_release(commit: &str, keys: fn(usize) -> Vec<usize>) {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
     let Some(released) = released_binary(commit, temp_dir.path()) else { return };

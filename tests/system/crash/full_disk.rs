@@ -1,6 +1,6 @@
-//! A full disk: a small file system that a foreign file fills under load. Writes are refused with etcd's error text,
-//! but reads and watches continue. No acknowledged write is lost. When there is space again, writes continue without
-//! a restart.
+//! Tests a full disk: an unrelated file fills a small file system under load. Writes are refused with etcd's error
+//! text, but reads and watches continue. No acknowledged write is lost. Once there is space again, writes resume
+//! without a restart.
 
 mod kinds;
 mod operator;
@@ -22,14 +22,14 @@ use crate::support::small_disk::SmallDisk;
 use crate::support::until::until;
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
-/// The full disk must refuse a write before this number: many times its free space.
+/// A full disk must refuse a write within this many writes, which amount to many times its free space.
 const MAX_WRITES: usize = 20_000;
-/// Enough for two segments of the log.
+/// Enough writes to fill two WAL segments.
 const MAX_WAL_WRITES: usize = 4000;
 const VALUE_BYTES: usize = 8 << 10;
 /// Attempted writes after a refused one.
 const WRITES_AFTER_REFUSAL: usize = 500;
-/// Larger than a segment of the log.
+/// Larger than a WAL segment.
 const LARGE_BYTES: usize = 20 << 20;
 const MAX_REQUEST_BYTES: &str = "33554432";
 /// Deadline for the server to continue when there is space again.
@@ -59,7 +59,8 @@ impl Writer {
         Ok(())
     }
 
-    /// With `only_log`, only the log's disk is full. The log may then continue in its existing segments.
+    /// Puts until a write is refused for lack of space. With `only_wal`, only the WAL's disk is full, and all writes
+    /// may succeed because the WAL can continue in its existing segments.
     async fn put_until_refused(&mut self, process: &Process, only_wal: bool) {
         for _ in 0..if only_wal { MAX_WAL_WRITES } else { MAX_WRITES } {
             if let Err(status) = self.put(process).await {
@@ -76,7 +77,7 @@ impl Writer {
         println!("the log continued in its existing segments");
     }
 
-    /// Puts a value that needs its own log segment, under a key that `check` ignores.
+    /// Puts a value that needs its own WAL segment, under a key that `check` ignores.
     async fn put_large(&self, process: &Process) -> Result<(), Status> {
         let request =
             PutRequest { key: "large".into(), value: vec![7; LARGE_BYTES].into(), ..Default::default() };
@@ -158,7 +159,8 @@ async fn wait_until_writable(writer: &mut Writer, process: &Process) {
     assert!(recovered.await.is_ok(), "writes do not continue: {}", process.log());
 }
 
-/// With `only_log`, the small disk has the log, but not the store.
+/// Fills a small disk and frees it again, with and without a restart. With `only_wal`, the disk holds the WAL but not
+/// the store.
 async fn fill_and_recover(test: &str, only_wal: bool) {
     let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
     let Some(disk) = SmallDisk::mount(test, &temp_dir.path().join("small"), 160) else { return };
@@ -181,7 +183,8 @@ async fn fill_and_recover(test: &str, only_wal: bool) {
     }
     println!("{test}: {} writes were acknowledged", writer.acknowledged);
     if !only_wal {
-        // Prevents this bug: the server logged both messages repeatedly, because there was space for a moment.
+        // Regression check: the server logged both the full disk and the recovery repeatedly, because space was briefly
+        // available.
         let refused = until("writes are refused", async || writer.put(&process).await.is_err());
         refused.await;
         for _ in 0..WRITES_AFTER_REFUSAL {

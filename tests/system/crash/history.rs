@@ -1,5 +1,7 @@
-//! The events of a watch on all keys over several runs of the server, and the resulting state. Gaps, repetitions and
-//! differences cause a panic.
+//! Records the events of a watch on all keys across server restarts, and computes the resulting state. A missing or
+//! repeated event, or a state that differs from the server's, causes a panic.
+//!
+//! Each value is derived from a number (`value_of`), so only the numbers are recorded.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -14,7 +16,7 @@ use tonic::transport::Channel;
 
 use crate::crash::process::Process;
 
-/// Interval between large values. They fill the log's segments.
+/// Every value whose number is a multiple of this is large. Large values fill WAL segments.
 pub const LARGE_VALUE_INTERVAL: u64 = 16;
 const LARGE_BYTES: usize = 64 << 10;
 /// Offset of a medium value from the large one before it. A few medium values fill a block.
@@ -26,7 +28,8 @@ const HUGE_BYTES: usize = 384 << 10;
 /// The key and the range end of a range over all keys.
 const ALL: &[u8] = &[0];
 
-/// A changed key of one revision, and the number of its new value. A deletion has no number.
+/// A key that one revision changed, and the number from which `value_of` derives its new value. A deletion has no
+/// number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     pub key: String,
@@ -42,7 +45,7 @@ pub struct KeyState {
     pub version: i64,
 }
 
-/// Shared by the task that watches and those that check.
+/// The changes of each revision, shared between the task that watches and the tasks that check.
 #[derive(Clone)]
 pub struct History {
     revisions: Arc<Mutex<BTreeMap<i64, Vec<Change>>>>,
@@ -83,7 +86,7 @@ impl History {
         Self::after(1)
     }
 
-    /// The history after a revision.
+    /// Creates an empty history whose first change follows `revision`.
     pub fn after(revision: i64) -> Self {
         Self { revisions: Arc::default(), last: watch::Sender::new(revision) }
     }

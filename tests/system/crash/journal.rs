@@ -1,11 +1,12 @@
-//! Times of requests and responses, measured as the length of the trace. Records beyond the time of a
-//! response were made after it. A request has no effect before it is sent.
+//! Records when requests were sent and acknowledged, relative to the trace of file operations. Time is measured as the
+//! length of the trace. Trace records beyond the time of a response were written after it, and a request has no effect
+//! before it is sent.
 
 use std::path::{Path, PathBuf};
 
 use crate::crash::trace;
 
-/// Reads the time from a trace. Without one, the time is always 0.
+/// A clock that reads the length of a trace file. Without a trace, the time is always 0.
 #[derive(Clone, Debug, Default)]
 pub struct TraceClock(Option<PathBuf>);
 

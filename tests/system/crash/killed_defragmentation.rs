@@ -1,6 +1,6 @@
-//! A kill at the end of a defragmentation, and a power cut in each sync of the next start. At the kill, `CURRENT` names
-//! the new database, but this is not yet durable. The start must not remove the old database, because a cut can restore
-//! the old `CURRENT`.
+//! Kills a server at the end of a defragmentation, and simulates a power cut in each fsync of the next startup. At the
+//! kill, `CURRENT` points to the new database, but that rename is not yet durable. Startup must not remove the old
+//! database before it is, because a power cut can restore the old `CURRENT`.
 
 use std::fs;
 
@@ -40,7 +40,7 @@ async fn killed_defragmentation_and_power_cut_lose_nothing() {
         .expect_err("the defragmentation kills the server");
     process.wait_for_end().await;
     let records_before_start = trace::read(&trace).len();
-    // A kill could come between a write and its record.
+    // Shut down cleanly, because a kill could come between a write and its trace record.
     member.start().await.stop().await;
     let records = trace::read(&trace);
     check_trace_is_complete(&root, &records, &before);

@@ -1,5 +1,5 @@
-//! A revoked or expired lease never returns, even with concurrent requests or after a kill. Its renewal returns TTL 0
-//! and restores nothing. A clean stop does not keep clients from renewing their leases.
+//! Checks that a revoked or expired lease never returns, even with concurrent requests or after a kill. Renewing it
+//! returns TTL 0 and restores nothing. A clean shutdown must not keep clients from renewing their leases.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -35,9 +35,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const RACES: i64 = 300;
 /// Races that run at the same time.
 const CONCURRENT_RACES: usize = 8;
-/// Longest pause between two requests of a race. A flush of the log takes about as long.
+/// The longest pause between two requests of a race. An fsync of the WAL takes about as long.
 const MAX_PAUSE_MICROS: u64 = 1500;
-/// Longer than the test runs.
+/// A TTL that outlasts the test.
 const LONG_TTL: i64 = 600;
 /// The shortest TTL that the server grants.
 const SHORT_TTL: i64 = 2;
@@ -192,7 +192,8 @@ async fn run_races(process: &Process, seed: u64) -> Vec<Race> {
     races
 }
 
-/// The positions of two commands in the log: a lease's revoke, and the first reset to its full TTL.
+/// Returns the positions of two commands in the WAL: a lease's revocation, and the first checkpoint that resets it to
+/// its full TTL.
 fn positions_in_wal(wal: &WalContents, lease: i64) -> (usize, Option<usize>) {
     let (mut revoked, mut restored) = (None, None);
     let batches = wal.entries.iter().filter(|entry| !entry.data.is_empty());
@@ -227,8 +228,8 @@ async fn renewal_does_not_undo_a_concurrent_revoke() {
     for id in 1..=RACES {
         grant_with_key(process.channel.clone(), id, LONG_TTL).await;
     }
-    // A normal stop records the remaining TTLs, rounded up. The first renewal of a lease waits until that record is
-    // replaced.
+    // A clean shutdown checkpoints the remaining TTLs, rounded up. The first renewal of each lease then waits until its
+    // checkpoint is replaced.
     wait_for_time_to_live(&process.channel, RACES, |ttl| ttl < LONG_TTL - 1).await;
     process.stop().await;
     let process = member.start().await;
@@ -260,10 +261,11 @@ async fn renewal_does_not_undo_a_concurrent_revoke() {
     assert_leases_are_gone(&process, &ids).await;
 }
 
-/// With many leases, saving them takes longer than the TTL of a session.
+/// With many leases, checkpointing them at shutdown takes longer than a session's TTL, so renewals must continue
+/// meanwhile.
 #[tokio::test]
 async fn leases_are_renewed_while_shutdown_checkpoints_them() {
-    /// A stop saves these in four commands, one after the other.
+    /// A shutdown checkpoints this many leases in four consecutive commands.
     const LEASES: i64 = 4000;
     let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
     let Some(library) = library_or_skip("renewals during a stop", "bad_disk", temp_dir.path()) else {
@@ -284,7 +286,7 @@ async fn leases_are_renewed_while_shutdown_checkpoints_them() {
     let renewal = async {
         until("the stop waits for the first saved leases", async || flush_is_slow.exists()).await;
         keep_alive.send(1).await;
-        // This read follows the renewal on the same connection, and needs no flush.
+        // This read follows the renewal on the same connection, and needs no fsync.
         let read = RangeRequest { key: "key".into(), serializable: true, ..RangeRequest::default() };
         kv.range(read).await.expect("the member still serves");
         bad_disk::clear(temp_dir.path());
@@ -326,7 +328,8 @@ async fn renewal_during_expiry_is_refused_or_complete() {
                 assert_eq!(response.ttl, ttl_of(*id));
                 renewed.insert(*id, sent);
             } else {
-                // Prevents this bug: TTL 0 came as soon as the lease was due. Another leader could still have renewed it.
+                // Regression check: TTL 0 was returned as soon as the lease was due, although another leader could
+                // still have renewed it.
                 assert_key_is_gone(&process, *id).await;
             }
         }

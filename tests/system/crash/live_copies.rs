@@ -1,5 +1,6 @@
-//! Copies of the data directory of a running server. `kubeadm upgrade` makes such a copy. Its parts are from different
-//! moments, so they may not match. A copy starts with all that was acknowledged before it, or is refused with the cause.
+//! Tests copies of a running server's data directory, such as `kubeadm upgrade` makes. The parts of a copy are from
+//! different times, so they may not match. A copy must start with everything that was acknowledged before it, or be
+//! refused with the cause.
 
 use std::fs;
 use std::path::Path;
@@ -17,11 +18,12 @@ const KEYS: u64 = 60;
 enum Part {
     Database,
     Blocks,
-    /// With the small files next to it.
+    /// The WAL and all other files outside the store.
     Log,
 }
 
-/// In the first order, each part refers only to data in later ones.
+/// All orders in which the parts can be copied. In the first, each part refers only to data in parts that are copied
+/// later.
 const ORDERS: [[Part; 3]; 6] = [
     [Part::Database, Part::Blocks, Part::Log],
     [Part::Database, Part::Log, Part::Blocks],
@@ -46,7 +48,7 @@ async fn write(process: &Process, numbers: impl Iterator<Item = u64>) {
     kv.compact(CompactionRequest { revision, physical: true }).await.expect("compacted");
 }
 
-/// Copies the files of a part that are at or below `path`. The ballast holds no data, and is left out.
+/// Copies the files of `part` that are at or below `path`. Skips the `ballast` file, which only reserves space.
 fn copy(part: Part, path: &str, from: &Path, to: &Path) {
     let part_of_file = match path.strip_prefix("member/store/") {
         Some("ballast") => return,

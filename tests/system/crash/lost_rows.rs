@@ -1,4 +1,4 @@
-//! Stores whose database has lost writes. A start notices that, and changes no file.
+//! Tests stores whose sled database has lost writes. Startup must detect the loss and change no file.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,7 +21,7 @@ use crate::support::directories::{copy_tree, live_database};
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::until;
 
-/// A lease whose row is easy to find in a file.
+/// A lease TTL whose bytes are easy to find in the database file.
 const TTL: i64 = 0x7a5c_3e1f;
 
 async fn start() -> Server {
@@ -52,7 +52,7 @@ async fn assert_refused(launch: &Launch, cause: &str) {
     assert_eq!(data_of(&launch), before, "the refused start has changed files");
 }
 
-/// The checksum of each file of the store and of the log.
+/// Returns the checksum of each file of the store and the WAL.
 fn data_of(launch: &Launch) -> BTreeMap<PathBuf, u32> {
     ["member/store", "member/wal"].iter().flat_map(|name| files_in(&launch.data_dir().join(name))).collect()
 }
@@ -127,7 +127,8 @@ async fn a_refused_start_keeps_the_values() {
     assert_refused(&launch, "the entries between are missing").await;
 }
 
-/// Without the mark of the orderly stop, the damage looks like an unfinished write. Only the store reveals it.
+/// Zeroing the end of the WAL also erases the clean shutdown marker, so the corruption looks like a torn write. Only
+/// the store, which is ahead of the WAL, reveals it.
 #[tokio::test]
 async fn a_refused_start_keeps_the_end_of_the_wal() {
     let server = start().await;
@@ -153,7 +154,8 @@ async fn reading_a_corrupt_value_stops_an_idle_server() {
     assert_refused(&server.ended().await.1, "the key-value pair at revision 2.0 is damaged").await;
 }
 
-/// The test takes the part of the store's thread, so that the second read certainly follows the fault.
+/// The test calls the store directly in place of its thread, so that the repeated read is certain to come after the
+/// repair.
 #[tokio::test]
 async fn transient_read_error_stops_nothing() {
     let server = start().await;

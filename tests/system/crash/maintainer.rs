@@ -18,7 +18,7 @@ use crate::crash::process::Process;
 
 /// Pause between two requests, so that the writers make progress.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Number of the newest revisions, which are never compacted.
+/// The number of most recent revisions that are never compacted.
 const MIN_KEPT: i64 = 40;
 
 pub struct Maintainer {
@@ -29,7 +29,7 @@ pub struct Maintainer {
     requested_compaction: i64,
     last_hash: Option<HashKvResponse>,
     clock: TraceClock,
-    /// Without defragmentations, there are more compactions.
+    /// Whether the client defragments. If not, it compacts instead.
     pub defragments: bool,
     compaction_sent: u64,
     /// The compactions that took effect.

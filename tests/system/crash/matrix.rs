@@ -1,7 +1,8 @@
-//! The matrix of disk faults: each fault, in each kind of file, at a leader, a follower and a single member.
+//! The disk fault matrix. Each *cell* applies one fault to one kind of file on a leader, a follower or a single member.
 //!
-//! Among three members, no acknowledged write is lost, no answer is wrong, and the healthy members accept writes. A
-//! client with all endpoints continues. A single member is right, or stops with cause and remedy. `cell` has the steps.
+//! In a three-member cluster, no acknowledged write may be lost, no response may be wrong, the healthy members must
+//! accept writes, and a client with all endpoints must keep working. A single member must serve correct data, or exit
+//! with the cause and a remedy. `cell` contains the steps.
 //!
 //! The test runs a random sample of the cells, and all of them at `DECKLOG_SCALE=125`. `DECKLOG_CELLS` selects cells by
 //! parts of their names instead, such as `hanging/segment/leader,/blocks/`. `DECKLOG_CELLS_AT_ONCE` of them run at the
@@ -48,7 +49,8 @@ const FAULTS: [(&str, Fault); 13] = [
     ("older-copy", Fault::OlderCopy),
 ];
 
-/// The files of docs/internals/files.md. No member runs with the marks of an unfinished restore or conversion.
+/// The files listed in docs/internals/files.md, except the markers of an unfinished restore or conversion, with which
+/// no member runs.
 const FILE_KINDS: [FileKind; 17] = [
     FileKind::new("identity", &["member/decklog.json", "member/lock.new"], Need::Nothing),
     FileKind::new("members", &["member/members.json*"], Need::Nothing),
@@ -76,7 +78,7 @@ const LEFTOVERS: [&str; 6] = [
     "member/decklog-incarnation",
     "member.etcd-1/snap/db",
 ];
-/// Calls usually fail for all files at once.
+/// All files of a member, because failing system calls usually affect the whole disk.
 const WHOLE_DISK: FileKind = FileKind::new("disk", &["*"], Need::NextSegment);
 
 const ROLES: [(&str, Role); 3] =

@@ -1,5 +1,5 @@
-//! Missing, truncated and foreign files. The start is refused with one line that names the file, or all acknowledged
-//! data is there. The server never starts with empty data instead.
+//! Tests startup with missing or truncated files, and with files of another member. Either startup fails with one line
+//! that identifies the file, or all acknowledged data is there. The server must never start with empty data instead.
 
 use std::fs::{self, OpenOptions};
 use std::path::Path;
@@ -13,9 +13,9 @@ use crate::crash::wal_files::WalContents;
 use crate::support::seeds::seed;
 use crate::support::server::decklog_program;
 
-/// Segment size of a replaced log.
+/// The segment size of a rewritten WAL.
 const SEGMENT_BYTES: u64 = 16 << 20;
-/// Segment size that divides a log into many segments.
+/// A segment size that divides a WAL into many segments.
 const MANY_SEGMENT_BYTES: u64 = 256 << 10;
 const MANY_SEGMENTS: u64 = 8;
 const MAX_MORE_RUNS: usize = 20;
@@ -141,7 +141,7 @@ async fn missing_or_damaged_files_are_reported() {
     }
 }
 
-/// Checks that `decklog inspect` names the owner of the log, and fails if this is another member.
+/// Checks that `decklog inspect` prints the owner of the WAL, and that it fails if the owner is another member.
 fn assert_inspect_reports_owner(data: &Path, local: Owner, found: Owner) {
     let output = Command::new(decklog_program()).arg("inspect").arg(data).output();
     let output = output.expect("the binary was built with the test");
@@ -151,8 +151,8 @@ fn assert_inspect_reports_owner(data: &Path, local: Owner, found: Owner) {
     assert_eq!(output.status.success(), found == local, "{text}");
 }
 
-/// A description, a change of the log, and the expected text of the error. Without a text, the server must start.
-/// Before the change, log and store end with the same entry.
+/// A description, a change to the WAL, and the expected error text, or `None` if the server must start. Before the
+/// change, the WAL and the store end with the same entry.
 type WalChange = (&'static str, fn(&mut WalContents), Option<&'static str>);
 
 const WAL_CHANGES: &[WalChange] = &[
@@ -225,7 +225,7 @@ async fn foreign_or_old_wal_is_refused() {
     }
 }
 
-/// A start without flushed records is refused. The zeros after them may be missing.
+/// Startup must fail if truncation removed fsynced WAL records. Losing only the zeros after them is harmless.
 #[tokio::test]
 async fn truncated_wal_records_are_detected() {
     let mut crashed = CrashedMember::new(seed(), true).await;
@@ -253,13 +253,13 @@ async fn truncated_wal_records_are_detected() {
     }
 }
 
-/// The log has many segments. A start without one of them, or without its end, is refused.
+/// With a WAL of many segments, startup must fail if a segment in the middle is missing or truncated.
 #[tokio::test]
 async fn missing_or_truncated_segments_are_detected() {
     let mut crashed = CrashedMember::new(seed(), false).await;
     let data = crashed.data_dir();
     let mut wal = WalContents::read(&data);
-    // The log is too short after a slow run, or if the server has just cut it.
+    // The WAL is too short after a slow run, or if the server has just truncated it.
     for _ in 0..MAX_MORE_RUNS {
         if wal.bytes() >= MANY_SEGMENTS * MANY_SEGMENT_BYTES {
             break;

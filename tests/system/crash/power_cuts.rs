@@ -1,5 +1,5 @@
-//! Simulated power cuts in every sync of a recorded workload. For each cut, the test creates the files that it leaves,
-//! starts a server on them, and checks the data.
+//! Simulates power cuts during every fsync of a recorded workload. For each cut, the test creates the files that the
+//! cut would leave, starts a server on them, and checks the data.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,11 +24,11 @@ use crate::support::seeds::{cases, seed};
 
 /// Servers that are checked at the same time.
 const CONCURRENT_CHECKS: usize = 3;
-/// At least one cut of each kind is checked, whatever the scale.
+/// The number of cuts at scale 1. At least one cut of each kind is checked, whatever the scale.
 const CUTS: u64 = 40;
-/// The interval between cuts with further cuts in their recovery. These come in each of its syncs, some 20.
+/// After one in this many cuts, the power is also cut during recovery, once in each of its roughly 20 fsyncs.
 const RECOVERY_CUT_INTERVAL: u64 = 20;
-/// Starts between two reports of progress. All cuts take at least a quarter of an hour.
+/// The number of server startups between two progress reports. Checking all cuts takes at least 15 minutes.
 const REPORT_INTERVAL: usize = 500;
 /// The test stops after this number of failed checks.
 const MAX_FAILURES: usize = 5;
@@ -42,7 +42,7 @@ pub const KEPT_CHANGES: [KeptChanges; 6] = [
     KeptChanges::Some { chunk_bytes: 4096, probability: 0.05 },
 ];
 
-/// A power cut before the operation of a record.
+/// A power cut just before the operation of a trace record.
 #[derive(Clone, Debug)]
 pub struct Cut {
     pub record: usize,
@@ -53,7 +53,7 @@ pub struct Cut {
 }
 
 impl Cut {
-    /// Cuts at the same moment with different kept changes.
+    /// Creates one cut at the given trace record for each choice of surviving changes in `cases`.
     pub fn for_each_case(
         cases: &[KeptChanges],
         (record, position): (usize, u64),
@@ -92,7 +92,7 @@ fn all_cuts(recording: &Recording, random: &mut StdRng) -> Vec<Cut> {
             Action::SyncEnd { path, .. } => {
                 (format!("{phase}: {}", file_kind(recording.root(), path)), &KEPT_CHANGES[..])
             }
-            // Between the syncs of a start, only a kill adds a new case.
+            // Between the fsyncs of a startup, only a kill adds a new case.
             _ if phase.ends_with("start") => (format!("{phase}: killed"), &KEPT_CHANGES[1..2]),
             _ => (String::new(), &KEPT_CHANGES[..0]),
         };
@@ -141,7 +141,7 @@ fn create_files(recording: &Recording, cuts: Vec<Cut>, directory: &Path, out: &m
     }
 }
 
-/// The folder for the files of the cuts. It is in memory if there is enough.
+/// Creates the directory for the files after each cut, in `/dev/shm` if that has enough free space.
 pub fn dir_for_cuts() -> TempDir {
     const ENOUGH_BYTES: u64 = 2 << 30;
     let memory = Path::new("/dev/shm");
@@ -173,8 +173,8 @@ async fn check_cut(recording: &Recording, library: &Path, cut_files: &CutFiles) 
     count
 }
 
-/// Starts a server on a copy of the files, and cuts the power in every sync of that start. The copy is next to the
-/// recorded files, where files can be synchronous.
+/// Starts a server on a copy of the files, and cuts the power in every fsync of that startup. The copy is next to the
+/// recorded files, whose file system supports synchronous files (`chattr +S`).
 async fn check_cuts_in_recovery(recording: &Recording, library: &Path, cut_files: &CutFiles) -> usize {
     let copy = recording.directory().join(cut_files.directory.file_name().expect("the folder has a name"));
     let (root, trace) = (copy.with_extension("again"), copy.with_extension("trace"));
@@ -220,7 +220,8 @@ async fn record_with_overwrites(parent: &Path, library: &Path, seed: u64) -> Rec
             RecordedRun::Stopped { load: Load::Mixed, bytes: 3 << 20 },
             RecordedRun::Stopped { load: Load::HugeValues, bytes: 130 << 20 },
             RecordedRun::Stopped { load: Load::MediumValues, bytes },
-            // More records than a start has. It resumes a compaction and may create a log segment (some 50 records).
+            // The kill must come after startup, which resumes a compaction and may create a WAL segment (about 50 trace
+            // records).
             RecordedRun::Killed { records: 300 },
         ];
         fs::create_dir(&directory).expect("the directory can be created");
@@ -235,7 +236,7 @@ async fn record_with_overwrites(parent: &Path, library: &Path, seed: u64) -> Rec
 
 /// Checks the writes of the store's engine. Returns whether the file system supports the synchronous files that it uses.
 fn check_engine_writes(recording: &Recording, directory: &Path) -> bool {
-    // tests/platforms/portable.sh shows what cuts do to a program that has no such files.
+    // The portable build has no synchronous files. tests/platforms/portable.sh shows how power cuts affect it.
     if std::env::var_os("DECKLOG_PORTABLE_PROGRAM").is_some() {
         return false;
     }

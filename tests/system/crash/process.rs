@@ -1,4 +1,4 @@
-//! Members whose data directory remains after the process ends. Tests stop or kill them, and examine the data.
+//! Runs members whose data directory outlives their process, so that tests can stop or kill them and examine the data.
 
 use std::ffi::OsString;
 use std::fs;
@@ -58,7 +58,7 @@ impl Member {
         member
     }
 
-    /// The same member with another data directory.
+    /// Returns a copy of this member's settings with another data directory.
     pub fn in_directory(&self, data: &Path) -> Self {
         Self { data: data.to_owned(), ..self.clone() }
     }
@@ -71,14 +71,15 @@ impl Member {
         self.launch.peer_url()
     }
 
-    /// The same member with one more environment variable.
+    /// Returns a copy of this member's settings with an additional environment variable.
     pub fn with_variable(&self, name: &str, value: impl Into<OsString>) -> Self {
         let mut member = self.clone();
         member.launch.variables.push((name.into(), value.into()));
         member
     }
 
-    /// The same member with the faults that `bad_disk::begin` gives to `folder`.
+    /// Returns a copy of this member's settings that preloads `bad_disk.c`. Tests then inject faults through
+    /// `directory`.
     pub fn with_bad_disk(&self, library: &Path, directory: &Path) -> Self {
         let mut member = self.clone();
         member.launch.variables.extend(bad_disk::variables(library, directory));
@@ -153,7 +154,7 @@ impl Process {
         EndedProcess { status, log: self.log() }
     }
 
-    /// The log so far.
+    /// Returns the server's log output so far.
     pub fn log(&self) -> String {
         self.server.launch.log()
     }

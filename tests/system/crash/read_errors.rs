@@ -1,4 +1,5 @@
-//! Reads of sled's file fail while a member runs. The member must continue, and its next start must find all rows.
+//! Makes reads of sled's file fail while a member runs. The member must keep running, and find all rows after a
+//! restart.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -46,7 +47,8 @@ async fn toggle(process: &Process, existing: &mut BTreeSet<String>, numbers: &[u
     assert!(done.is_ok(), "{done:?}\n{}", process.log());
 }
 
-/// Roles from all pages. Three in four are never chosen, so the rows keep most of their size.
+/// Picks roles from all of sled's pages. Three in four roles are never picked, so the rows keep most of their total
+/// size.
 fn some_roles(random: &mut StdRng) -> Vec<usize> {
     (0..ROLES).step_by(4).choose_multiple(random, ROLES_PER_BATCH)
 }
@@ -82,7 +84,7 @@ async fn rows_that_fit_are_never_read(
     for numbers in Vec::from_iter(0..ROLES).chunks(ROLES_PER_BATCH) {
         toggle(&process, &mut existing, numbers).await;
     }
-    // The database is first a new one, then one that a start has opened, and then the copy of a defragmentation.
+    // Cover a new database, one that was opened at a restart, and the copy made by a defragmentation.
     for is_defragmented in [false, false, true] {
         if is_defragmented {
             process.maintenance().defragment(DefragmentRequest {}).await.expect("defragmented");
@@ -98,7 +100,8 @@ async fn rows_that_fit_are_never_read(
     existing
 }
 
-/// With a limited cache, single reads fail at any moment: before a batch, within it, and while sled collects its garbage.
+/// Checks that no role is lost when sled's cache is limited and single reads fail at any time: before a batch, within
+/// it, and during sled's garbage collection.
 async fn partial_batches_are_completed(
     member: &Member,
     directory: &Path,
@@ -131,7 +134,7 @@ async fn partial_batches_are_completed(
     }
 }
 
-/// A physical compaction ends only after all earlier batches.
+/// Waits until the store has written all earlier batches, by requesting a physical compaction.
 async fn wait_for_the_store(process: &Process) {
     let put = PutRequest { key: "key".into(), ..PutRequest::default() };
     let revision =

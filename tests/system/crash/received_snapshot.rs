@@ -1,6 +1,6 @@
-//! Power cuts in the syncs of a member that receives a snapshot, until it has acknowledged writes after the snapshot.
-//! After each cut, the member starts with every entry that it acknowledged. It reaches the same content as the sender,
-//! and never has to recover from a lost store.
+//! Simulates power cuts in the fsyncs of a member that receives a snapshot, until it has acknowledged writes after the
+//! snapshot. After each cut, the member must start with every entry that it acknowledged, reach the same content as the
+//! sender, and never have to recover from a lost store.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -40,7 +40,7 @@ const RECEIVED_AGAIN: &str = "installed a received snapshot";
 /// Log texts that must not appear.
 const FORBIDDEN: [&str; 2] = ["the store is lost", "damaged"];
 
-/// An entry that the member had acknowledged at this moment of its trace.
+/// A raft entry that the member had acknowledged when its trace was `position` bytes long.
 struct AcknowledgedEntry {
     position: u64,
     index: u64,
@@ -53,11 +53,11 @@ struct RecordedTransfer {
     records: Vec<Record>,
     before: DiskModel,
     acknowledged: Vec<AcknowledgedEntry>,
-    /// The traced folder of the receiver.
+    /// The traced directory of the receiver.
     root: PathBuf,
 }
 
-/// The same member with early elections, because two servers start for each cut.
+/// Shortens a member's election timeout, to save time, because two servers start for each cut.
 fn with_fast_elections(member: &Member) -> Member {
     member.with_variable("ETCD_HEARTBEAT_INTERVAL", "20").with_variable("ETCD_ELECTION_TIMEOUT", "300")
 }
@@ -109,7 +109,7 @@ async fn record(directory: &Path, library: &Path) -> RecordedTransfer {
             .into_inner();
         acknowledged.push(AcknowledgedEntry { position: clock.now(), index: status.raft_applied_index });
     }
-    // A kill could come between a write and its record.
+    // Shut down cleanly, because a kill could come between a write and its trace record.
     receiver_process.stop().await;
     sender_process.kill();
     let records = trace::read(&trace);
@@ -118,7 +118,7 @@ async fn record(directory: &Path, library: &Path) -> RecordedTransfer {
 }
 
 impl RecordedTransfer {
-    /// Cuts at every sync since the first file of the snapshot.
+    /// Returns cuts at every fsync after the first file of the snapshot was created.
     fn cuts(&self, random: &mut StdRng) -> Vec<Cut> {
         let first =
             |record: &Record| matches!(&record.action, Action::Create { path, .. } if is_snapshot_file(path));
@@ -172,7 +172,7 @@ fn is_snapshot_file(path: &Path) -> bool {
     is_engine_file(path) && !parent.ends_with("db-1")
 }
 
-/// The index of the last entry in a log, or of the snapshot before its first entry.
+/// Returns the index of the last entry in the WAL, or of the snapshot before its first entry.
 fn last_entry(data: &Path) -> u64 {
     let mut last = 0;
     let read = wal::inspect(&RealDisk::existing(&data.join("member/wal")), &mut |found| {

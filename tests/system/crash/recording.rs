@@ -1,5 +1,5 @@
-//! A recorded workload: several runs of a server under load. The recording has a trace of the file operations, and the
-//! results of all clients.
+//! Records a workload over several runs of a server under load. The recording has a trace of the file operations, and
+//! the results of all clients.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
@@ -29,7 +29,7 @@ pub enum RecordedRun {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Load {
     Mixed,
-    /// Only huge values, so that the log fills, removes and reuses its segments.
+    /// Only huge values, so that the WAL fills, removes and reuses its segments.
     HugeValues,
     /// Medium values, small store batches and no defragmentation. The store repeatedly rewrites its newest block, and
     /// its engine reuses space in the file.
@@ -42,11 +42,11 @@ pub struct Recording {
     pub records: Vec<Record>,
     /// The files before the first record.
     pub before: DiskModel,
-    /// The phases of the runs, by the moment when they begin.
+    /// The phases of the runs, by the trace position at which they start.
     phases: BTreeMap<u64, &'static str>,
 }
 
-/// The same member, with a trace of its file operations below `root`.
+/// Returns a copy of a member's settings that traces its file operations below `root`.
 pub fn with_trace(member: &Member, library: &Path, root: &Path, trace: &Path) -> Member {
     member
         .with_variable("LD_PRELOAD", library)
@@ -54,7 +54,7 @@ pub fn with_trace(member: &Member, library: &Path, root: &Path, trace: &Path) ->
         .with_variable("DECKLOG_TRACE_TO", trace)
 }
 
-/// Records one run after the other on an empty directory in `folder`.
+/// Records the runs in order, starting with an empty data directory below `directory`.
 pub async fn record(directory: &Path, library: &Path, seed: u64, runs: &[RecordedRun]) -> Recording {
     let (root, trace) = (directory.join("recorded"), directory.join("trace"));
     fs::create_dir(&root).expect("the folder can be created");
@@ -140,7 +140,7 @@ async fn finish_run(
     }
 }
 
-/// Checks that the trace is complete: it must turn the files of `before` into the current ones.
+/// Checks that the trace is complete: applying it to the files of `before` must produce the current files.
 pub fn check_trace_is_complete(root: &Path, records: &[Record], before: &DiskModel) {
     let mut model = before.clone();
     for record in records {
@@ -150,7 +150,7 @@ pub fn check_trace_is_complete(root: &Path, records: &[Record], before: &DiskMod
 }
 
 impl Recording {
-    /// The phase at a moment, with any compaction and defragmentation in progress.
+    /// Describes the phase at a trace position, including any compaction or defragmentation in progress.
     pub fn phase_at(&self, position: u64) -> String {
         let (_, phase) = self.phases.range(..=position).next_back().expect("the first phase begins at 0");
         let maintainer = &self.workload.maintainer;
@@ -199,9 +199,9 @@ impl Recording {
         overwrites
     }
 
-    /// Checks that the writes and renames of the store's engine were durable when they returned. Its files and
-    /// directory were then synchronous. Until a database is live, its main file may have other writes. A cut would also
-    /// reveal a violation, but hardly one in a hundred of the relevant cuts does.
+    /// Checks that the writes and renames of the storage engine were durable when they returned, which shows that its
+    /// files and directory were synchronous. The main file is exempt until its database is live. Power cuts would also
+    /// reveal a violation, but fewer than one in a hundred of the relevant cuts does.
     pub fn check_synchronous(&self) {
         let (mut model, mut live_databases) = (self.before.clone(), LiveDatabases::default());
         let (mut engine, mut writes, mut names) = (HashMap::new(), 0, 0);
@@ -271,12 +271,13 @@ impl Recording {
         syncs
     }
 
-    /// The folder of the recorded files. Its file system can have synchronous files, unlike that of the cuts.
+    /// Returns the directory that contains the recording. Unlike the directory for cuts, it may support synchronous
+    /// files.
     pub fn directory(&self) -> &Path {
         self.root.parent().expect("the root has a parent folder")
     }
 
-    /// The traced folder.
+    /// Returns the traced directory.
     pub fn root(&self) -> &Path {
         &self.root
     }
@@ -296,10 +297,10 @@ pub fn is_engine_file(path: &Path) -> bool {
     parent.is_some_and(|name| name.to_string_lossy().starts_with("db-"))
 }
 
-/// The databases that have been the live one.
+/// Tracks the databases that `CURRENT` has ever pointed to.
 #[derive(Default)]
 struct LiveDatabases {
-    /// The next file for `CURRENT`, its directory, and the database that it names.
+    /// The ID of `CURRENT.new`, its directory, and the database that it points to.
     next: Option<(FileId, PathBuf, PathBuf)>,
     databases: HashSet<PathBuf>,
 }

@@ -15,7 +15,7 @@ use crate::crash::writer::{LeaseChange, Writer, live_leases};
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Checks a server that was started on the files after a cut at `moment` of the recorded workload.
+/// Checks a server that was started on the files left by a power cut at `position` in the workload's trace.
 pub async fn check_recovery(workload: &Workload, process: &Process, position: u64) {
     let checked = tokio::time::timeout(DEADLINE, check(workload, process, position)).await;
     checked.unwrap_or_else(|_| panic!("the server does not respond; its log:\n{}", process.log()));

@@ -35,7 +35,7 @@ async fn hash_completes_despite_frequent_compactions() {
     .await;
     let found = hashing.await.expect("the task ends").expect("hashed").into_inner();
 
-    // Another member goes through the same history, and is hashed at rest.
+    // A reference member replays the same history, and is hashed while idle.
     let reference = Member::new(&temp_dir.path().join("twin")).start().await;
     for revision in 2..=found.hash_revision {
         reference.kv().put(put((revision - 2).min(99) as u8)).await.expect("written");

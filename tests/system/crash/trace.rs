@@ -79,7 +79,7 @@ fn number_at(trace: &[u8], position: usize, bytes: usize) -> Option<u64> {
     Some(u64::from_le_bytes(number))
 }
 
-/// `trace.c` documents the layout.
+/// Parses the trace record at `position`. `trace.c` documents the layout.
 fn parse_action(trace: &Arc<Vec<u8>>, position: usize) -> Action {
     const HEADER_BYTES: usize = 36;
     let number = |offset, bytes| number_at(trace, position + offset, bytes).expect("the record is complete");

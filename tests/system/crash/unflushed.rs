@@ -1,4 +1,4 @@
-//! `--unsafe-no-fsync`: writes wait for no flush, and still survive a crash of the process.
+//! Tests `--unsafe-no-fsync`: writes wait for no fsync, and still survive a crash of the process.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ const VARIABLE: &str = "ETCD_UNSAFE_NO_FSYNC";
 const PUTS: usize = 20;
 const KILLS: u64 = 5;
 
-/// The flushes of the log during puts that follow each other. `None` if the test cannot run.
+/// Counts the fsyncs of the WAL during sequential puts. Returns `None` if the test must be skipped.
 async fn count_flushes(skips_flushes: &str) -> Option<usize> {
     let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
     let library = library_or_skip("the_log_is_not_flushed", "trace", temp_dir.path())?;
@@ -28,7 +28,7 @@ async fn count_flushes(skips_flushes: &str) -> Option<usize> {
         process.kv().put(PutRequest { key: "key".into(), ..Default::default() }).await.expect("put");
     }
     process.kill();
-    // Another thread prepares the next segment. It flushes that file, but writes only zeros.
+    // Count only files that received data. Another thread prepares and fsyncs the next segment, but writes only zeros.
     let (mut with_data, mut flushes) = (BTreeSet::new(), 0);
     for record in trace::read(&trace).into_iter().filter(|record| record.position >= before) {
         match record.action {

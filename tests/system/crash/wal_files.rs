@@ -1,4 +1,4 @@
-//! Reads and replaces the log of a stopped server, with the server's own code.
+//! Reads and replaces the WAL of a stopped server, using the server's own code.
 
 use std::fs;
 use std::path::Path;
@@ -9,12 +9,12 @@ use decklog::storage::wal::{HardState, InspectedRecord, Owner, Wal, WalEntry, Wa
 
 const ENTRIES_PER_RECORD: usize = 50;
 
-/// The contents of a data directory's log.
+/// The contents of a data directory's WAL.
 pub struct WalContents {
     pub owner: Owner,
     pub hard_state: HardState,
     pub entries: Vec<WalEntry>,
-    /// The offsets of the last segment's records, and of the next one.
+    /// The offsets of the last segment's records, followed by the offset at which the next record would be written.
     pub last_offsets: Vec<usize>,
     /// The used bytes of each segment before the last.
     pub ends: Vec<usize>,
@@ -48,7 +48,7 @@ impl WalContents {
         self.entries.iter().map(|entry| entry.data.len() as u64).sum()
     }
 
-    /// Replaces the log of a data directory with this one.
+    /// Replaces the WAL of a data directory with these contents.
     pub fn replace(&self, data: &Path, segment_bytes: u64) {
         fs::remove_dir_all(data.join("member/wal")).expect("the old log can be removed");
         let disk = RealDisk::new(&data.join("member/wal")).expect("the folder can be created");

@@ -1,4 +1,5 @@
-//! The clients of a server during several runs on one data directory: writers, a maintainer and a watch.
+//! Runs the clients of a crash test across restarts of a server: writers, a client that compacts and defragments, and a
+//! watch.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -32,11 +32,11 @@ pub struct Writer {
     name: String,
     random: StdRng,
     last_number: u64,
-    /// Selects the numbers, and so the sizes of the values.
+    /// Determines the numbers of the values to write, and thereby their sizes.
     pub load: Load,
     /// The leases of this writer. `true` if a key is attached.
     leases: BTreeMap<i64, bool>,
-    /// Acknowledged since the last check.
+    /// The changes that were acknowledged since the last check.
     unchecked: Vec<AcknowledgedChanges>,
     /// The request without a response.
     uncertain: Option<Attempt>,
@@ -68,7 +68,7 @@ pub struct Effect {
 
 struct AcknowledgedChanges {
     changes: Vec<Change>,
-    /// `None` if the response does not name the revision of the changes.
+    /// The revision of the changes, or `None` if the response does not show it.
     revision: Option<i64>,
     journal_index: usize,
 }
@@ -143,7 +143,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Puts the same number under two keys in one transaction.
+    /// Puts the same value under two keys in one transaction.
     async fn put_pair(&mut self, clients: &mut Clients) -> Result<(), Status> {
         let number = self.take_number();
         let keys = ["a", "b"].map(|half| format!("{}/{half}", self.name));
@@ -223,7 +223,8 @@ impl Writer {
         self.uncertain = Some(Attempt { changes, lease, sent: self.clock.now() });
     }
 
-    /// With `names_revision`, the header has the revision of the changes. Otherwise it can have a later one.
+    /// Records the pending request as acknowledged. With `has_exact_revision`, the header has the revision of the
+    /// changes; without it, the header may have a later one.
     fn acknowledge(&mut self, header: Option<ResponseHeader>, has_exact_revision: bool) {
         let revision = header.expect("every response has a header").revision;
         self.highest_revision = self.highest_revision.max(revision);

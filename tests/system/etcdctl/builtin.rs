@@ -1,4 +1,5 @@
-//! Our etcdctl, where that of 3.5 cannot be the reference: the additions of 3.7, and our own.
+//! Tests the built-in etcdctl where etcdctl 3.5 cannot be the reference: features added up to 3.7, and Decklog's own
+//! additions.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -11,7 +12,7 @@ use crate::support::captured::{CapturedProcess, Output};
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
-/// The program under the name `etcdctl`.
+/// Creates a symlink named `etcdctl` to the Decklog binary. Returns its temporary directory and its path.
 pub fn etcdctl_symlink() -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let link = dir.path().join("etcdctl");
@@ -36,7 +37,7 @@ pub fn stdout(args: &str) -> String {
     output.stdout_text()
 }
 
-/// The flags for a server, with time limits for a busy machine.
+/// Returns the etcdctl flags that connect to `server`, with timeouts long enough for a busy machine.
 pub fn flags_for(server: &Server) -> String {
     format!("--endpoints={} --command-timeout=30s --dial-timeout=30s", server.launch.client_url())
 }
@@ -109,7 +110,7 @@ async fn keys_and_values_may_have_any_bytes() {
     assert_eq!(run(command(&format!("{flags} put")).arg(key).arg(OsStr::from_bytes(b"\x80"))), b"OK\n");
     assert_eq!(run(command(&format!("{flags} get --prefix")).arg(key)), b"k\xff\xfe\n\x80\n");
 
-    // A watch would never end by itself.
+    // A watch never ends by itself, so it must exit quietly when its stdout is a closed pipe.
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     let watch =
@@ -135,7 +136,7 @@ async fn an_interrupted_check_deletes_its_keys() {
     }
 }
 
-/// kubespray runs this command for versions before 3.6.
+/// kubespray runs the v2 command `etcdctl backup` for etcd versions before 3.6.
 #[test]
 fn v2_backup_command_suggests_its_replacement() {
     let output = CapturedProcess::run(

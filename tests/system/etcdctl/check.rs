@@ -1,4 +1,5 @@
-//! etcdctl's load checks must complete and print their results. A slow machine may fail the performance check.
+//! Tests that `etcdctl check perf` and `check datascale` complete and print their results. `check perf` may report a
+//! failure on a slow machine.
 
 use std::process::Command;
 use std::time::Duration;

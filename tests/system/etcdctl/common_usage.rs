@@ -1,4 +1,5 @@
-//! Our etcdctl in other people's scripts: their endpoints, flags, variables and input files.
+//! Tests the built-in etcdctl with the endpoints, flags, environment variables and input files that third-party scripts
+//! use.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -119,7 +120,7 @@ async fn a_dead_endpoint_does_not_hide_others_with_auth() {
     stdout(&format!("{} user add root:secret", flags_for(&server)));
     stdout(&format!("{} auth enable", flags_for(&server)));
     let (live, dead) = (server.launch.client_url(), format!("127.0.0.1:{}", free_port()));
-    // The dead endpoint takes the whole time limit, and the live one may need it on a busy machine.
+    // The dead endpoint uses up the whole timeout, and the live one may need all of it on a busy machine.
     let flags =
         format!("--user=root:secret --endpoints={dead},{live} --dial-timeout=5s --command-timeout=30s");
     let subcommands = ["endpoint status", "endpoint hashkv", "defrag"];
@@ -133,7 +134,8 @@ async fn a_dead_endpoint_does_not_hide_others_with_auth() {
     assert_eq!(run(&format!("{} --user=root:wrong endpoint status", flags_for(&server))).code, Some(2));
 }
 
-/// A proxy that leads every tunnel to one port. Returns its address, and the heads of its requests.
+/// Starts an HTTP proxy that connects every tunnel to `port`. Returns its address, and a buffer that collects its
+/// request headers.
 fn proxy_to(port: u16) -> (String, Arc<Mutex<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let (address, heads) = (listener.local_addr().expect("it is bound"), Arc::<Mutex<String>>::default());
@@ -171,7 +173,8 @@ async fn https_proxy_is_used_except_for_loopback() {
             .env("NO_PROXY", exceptions);
         CapturedProcess::spawn(&mut list)
     };
-    // This short form counts as a name. The system turns it into the loopback address without a lookup.
+    // The client treats `127.1` as a host name, and the system resolves it to the loopback address without a DNS
+    // lookup.
     let (name, with_user) = ("127.1", format!("http://ann:a%40b@{proxy}"));
     for (host, exceptions) in [("127.0.0.1", ""), ("localhost", ""), (name, "other, 127.1")] {
         assert_eq!(list(host, &with_user, exceptions).end(LIMIT).expect("it ends").code, Some(0));

@@ -1,4 +1,5 @@
-//! Our etcdctl on a bad day: servers that are down, connections that break, tokens that end.
+//! Tests the built-in etcdctl under failures: servers that are down, connections that break, and tokens that are
+//! invalidated.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -13,7 +14,9 @@ use crate::tls::{authority, with_tls};
 
 const LONG_TIMEOUTS: &str = "--command-timeout=30s --dial-timeout=30s";
 
-/// Forwards connections to a server. The first one loses all responses from the request with `marker` on, and breaks.
+/// Starts a proxy to a server, and returns its address. The first connection drops all responses. Once a request
+/// containing `marker` has been forwarded, the proxy calls `has_arrived` and closes that connection. The second
+/// connection works normally.
 fn breaking_proxy(
     server_port: u16,
     marker: &'static [u8],
@@ -33,7 +36,7 @@ fn breaking_proxy(
             let length = client.read(&mut buffer)?;
             server.write_all(&buffer[..length])?;
             if seen.is_empty() {
-                // Only the server's settings get through.
+                // Only the server's HTTP/2 settings reach the client.
                 let mut settings = [0; 4096];
                 let length = server.read(&mut settings)?;
                 client.write_all(&settings[..length])?;
@@ -52,7 +55,7 @@ fn breaking_proxy(
 #[tokio::test]
 async fn a_write_skips_dead_and_silent_endpoints() {
     let server = Server::start(decklog_program(), &[]).await;
-    // The system accepts connections, but nothing answers, as for a stopped process.
+    // The kernel accepts connections, but nothing responds, as with a frozen process.
     let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let others = format!("127.0.0.1:{},{}", free_port(), silent.local_addr().expect("it is bound"));
     assert_eq!(stdout(&format!("--endpoints={others} {} put key value", flags_for(&server))), "OK\n");
@@ -73,7 +76,8 @@ async fn only_reads_are_retried_after_a_broken_connection() {
     assert_eq!(stdout(&format!("--endpoints={proxy} {LONG_TIMEOUTS} get marker")), "marker\nvalue\n");
 }
 
-/// Docker's proxy behaves like this when the server in the container listens only on loopback.
+/// Docker's proxy accepts connections and immediately closes them when the server in the container listens only on
+/// loopback.
 #[test]
 fn a_port_that_closes_at_once_suggests_the_listen_address() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
@@ -100,7 +104,7 @@ async fn a_failed_connection_reports_its_cause() {
         (address.to_owned(), "expects TLS"),
         (server.launch.client_url().replace("http", "https"), "use http://"),
     ];
-    // A command without a time limit names the cause while it waits.
+    // A command without a timeout reports the cause of a connection failure while it waits.
     let waiting = cases.map(|(flags, cause)| {
         (
             CapturedProcess::spawn(&mut command(&format!(
@@ -165,7 +169,7 @@ async fn a_lock_outlives_its_token() {
     let root = format!("{} --user=root:secret", flags_for(&server));
     let lock = CapturedProcess::spawn(&mut command(&format!("{root} lock name --ttl=600")));
     lock.wait_for_lines(1, LIMIT).expect("the lock is free");
-    // This ends all tokens of the user.
+    // Changing the password invalidates all of the user's tokens.
     let passwd =
         CapturedProcess::run(&mut command(&format!("{root} user passwd root")), "secret\nsecret\n", LIMIT);
     assert_eq!(passwd.expect("it ends").code, Some(0));

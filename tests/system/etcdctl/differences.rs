@@ -1,14 +1,14 @@
-//! Compares our etcdctl with that of etcd 3.5: exit code, standard output, and the line `Error:`. The differences that
-//! affect many steps are listed here. The others are marked in the scripts.
+//! Compares the built-in etcdctl with that of etcd 3.5: exit code, stdout, and the `Error:` line. Intended differences
+//! that affect many steps are listed here. All other intended differences are marked in the scripts.
 
 use super::script::{Script, Step};
 
-/// Texts that only one of the two prints. Ours follows 3.7.
+/// Output fragments that only one of the two etcdctl versions prints. The built-in etcdctl follows etcd 3.7.
 const IGNORED: &[&str] = &[
     // 3.5 prints a revision of 0, and an empty prefix.
     "\"Revision\" : 0\n",
     " (prefix )",
-    // 3.7 has more to say.
+    // 3.7 prints additional details.
     ",\"CancelReason\":\"\"",
     ". took <..>",
     " as learner",
@@ -38,7 +38,7 @@ pub fn unlisted(script: &Script, server: &str, real: &Outputs, builtin: &Outputs
 
 fn comparable(step: &Step, output: &str) -> String {
     let (stdout, stderr) = output.split_once("stderr: ").unwrap_or((output, ""));
-    // After a mistake, 3.5 prints its help on standard output.
+    // After a usage error, etcdctl 3.5 prints its help on stdout.
     let stdout = stdout.split("NAME:\n").next().unwrap_or_default();
     let mut text = IGNORED.iter().fold(stdout.to_owned(), |text, ignored| text.replace(ignored, ""));
     text = text.replace("NOSPACE \n", "NOSPACE\n");

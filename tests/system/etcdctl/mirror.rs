@@ -15,7 +15,7 @@ use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::{LIMIT, wait_for};
 
-/// More than one page of make-mirror, which has 1000 keys.
+/// The number of keys to mirror. It exceeds make-mirror's page size of 1000 keys.
 const KEYS: usize = 1200;
 const BATCH: usize = 100;
 

@@ -12,14 +12,14 @@ use crate::support::server::Server;
 /// are random 63-bit numbers without leading zeros, and one in 8 million is shorter.
 const ID_DIGITS: usize = 11;
 
-/// The length of `$big` in scripts.
+/// The length of the value of the script variable `$big`.
 const BIG_BYTES: usize = 150_000;
 
-/// The normalizer for the output about one server.
+/// Normalizes etcdctl's output for one server.
 pub struct Normalizer {
-    /// A text of this server, and its replacement that both servers share.
+    /// Pairs of a string that is specific to this server and the placeholder that replaces it.
     replacements: Vec<(String, String)>,
-    /// `$name` in scripts, and its value.
+    /// The script variables, as pairs of `$name` and value.
     variables: Vec<(String, String)>,
 }
 
@@ -88,7 +88,8 @@ impl Normalizer {
     }
 }
 
-/// etcdctl 3.7.1 repeats the term in the fields of a status. Its next release has mended that.
+/// Removes the second `RaftTerm` line that etcdctl 3.7.1 prints in the `fields` format of a status. The next etcdctl
+/// release fixes the duplicate.
 fn without_second_term(text: &str) -> String {
     let mut lines: Vec<_> = text.split_inclusive('\n').collect();
     lines.dedup_by(|line, before| line.starts_with("\"RaftTerm\"") && before.starts_with("\"RaftIndex\""));
@@ -105,7 +106,7 @@ fn sort_members(lines: impl Iterator<Item = String>) -> Vec<String> {
                 members.sort_unstable();
                 format!("{MEMBERS}{}\"\n", members.join(","))
             }
-            // etcdctl pads the ids of a change to 16 digits.
+            // etcdctl pads the IDs in the output of a membership change to 16 digits.
             None if line.starts_with("Member ") => {
                 line.split_whitespace().collect::<Vec<_>>().join(" ") + "\n"
             }
@@ -186,7 +187,7 @@ fn without_varying_values(line: &str) -> String {
         ("took = ", "\n"),
         ("]. took ", "\n"),
         ("\"took\":\"", "\""),
-        // The two servers get the request at different times.
+        // The remaining TTL differs, because the two servers receive the request at different times.
         ("remaining(", ")"),
         ("\"TTL\" : ", "\n"),
     ];

@@ -1,10 +1,10 @@
-//! A script of etcdctl commands as text, one step a line:
+//! Parses scripts of etcdctl commands, which have one step per line:
 //!
 //! | step | effect |
 //! | --- | --- |
 //! | `put a 1` | runs the command to its end; lines below that begin with `< ` go to its stdin |
-//! | `shape put a 1` | the same, but numbers in the output may differ |
-//! | `$id = lease grant 9` | the same, and saves the first long id in the output as `$id` |
+//! | `shape put a 1` | runs the command, but numbers in the output may differ |
+//! | `$id = lease grant 9` | runs the command, and saves the first long id in the output as `$id` |
 //! | `start w: watch a` | starts a command in the background, with the name `w` |
 //! | `send w: progress` | writes a line to its stdin |
 //! | `read w: 4` | waits for four lines on its stdout |
@@ -15,9 +15,9 @@
 //! | `restart` | stops the server as systemd does, and starts it again |
 //! | `expired $id` | waits until the lease has expired |
 //!
-//! A line `! text` below a step marks an intended difference: only Decklog's output contains `text`.
-//! A line `~ text` does the same for the clients: only the output of our etcdctl contains `text`.
-//! A word such as `ETCDCTL_HEX=true` is a variable.
+//! A line `! text` below a step marks an intended difference between the servers: only Decklog's output contains
+//! `text`. A line `~ text` marks one between the clients: only the built-in etcdctl's output contains `text`. An
+//! argument such as `ETCDCTL_HEX=true` sets an environment variable.
 
 /// A parsed script.
 pub struct Script {
@@ -29,9 +29,9 @@ pub struct Step {
     pub line: usize,
     pub text: String,
     pub action: Action,
-    /// A text that only Decklog's output has, on purpose.
+    /// An intended difference: text that appears in the output with Decklog as the server, but not with etcd.
     pub differs: Option<String>,
-    /// A text that only our etcdctl prints, on purpose.
+    /// An intended difference: text that the built-in etcdctl prints, but the real one does not.
     pub client_differs: Option<String>,
 }
 

@@ -1,4 +1,5 @@
-//! Runs a script against one of the two servers, and returns the normalized output of each step.
+//! Runs a script with one combination of server and etcdctl binary (a *side* of the comparison), and returns the
+//! normalized output of each step.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -37,7 +38,7 @@ impl Side {
         self.server.as_ref().expect("only a restart takes the server")
     }
 
-    /// Restarts the server. This thread has no runtime yet.
+    /// Restarts the server, using a temporary runtime because the script's thread has none.
     fn restart(&mut self) {
         let server = self.server.take().expect("only a restart takes the server");
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -123,8 +124,8 @@ impl Side {
 
     fn command(&self, args: &[String]) -> Command {
         let mut command = Command::new(&self.etcdctl);
-        // On a busy machine, a flush can take longer than the default of 5 s.
-        // Login counts towards the time of a connection, and hashing passwords is slow there.
+        // On a busy machine, an fsync can exceed the default command timeout of 5 s. Password hashing is also slow on
+        // such a machine, and the login counts towards the dial timeout.
         let limit = LIMIT.as_secs() / 2;
         command.args([format!("--command-timeout={limit}s"), format!("--dial-timeout={limit}s")]);
         command.arg(format!("--endpoints={}", self.server().launch.client_url()));

@@ -1,4 +1,5 @@
-//! Hints at a terminal, and the password prompt at a terminal that is only standard input, as after `su -c`.
+//! Tests the hints that the built-in etcdctl prints at a terminal, and its password prompt when the terminal is only
+//! stdin rather than the controlling terminal, as after `su -c`.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -70,7 +71,7 @@ async fn the_prompt_reads_standard_input_and_restores_it() {
     interrupted.signal("TERM");
     assert_eq!((exit_code(interrupted).await, terminal.modes()), (Some(143), before));
 
-    // After the prompt, a signal still ends a watch, and a lock still handles it.
+    // After the prompt, SIGTERM still terminates `watch`, and `lock` still handles it by releasing the lock.
     for (args, is_lock) in [("watch key", false), ("lock name", true)] {
         let running = terminal.prompted_by(&format!("{root} {args}")).await;
         terminal.type_password();

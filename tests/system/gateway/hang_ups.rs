@@ -1,4 +1,5 @@
-//! Clients that close their connection while their call waits. The call must end, and leave nothing behind.
+//! Tests JSON gateway clients that close their connection while their call is waiting. The server must cancel the call,
+//! and leave no watcher or lock key behind.
 
 use std::io::Write;
 use std::net::Shutdown;
@@ -17,7 +18,7 @@ use crate::support::until::until;
 use crate::tls::{authority, client_tls, with_tls};
 
 const WATCHERS: &str = "etcd_debugging_mvcc_watcher_total";
-/// Calls that wait while lease 1 is first in the queue `l`. Each of them has one watcher.
+/// Calls that block while lease 1 holds the lock `l`. Each of them has one watcher.
 const CALLS: [(&str, &str); 4] = [
     ("lock/lock", r#"{"name":"bA==","lease":2}"#),
     ("election/campaign", r#"{"name":"bA==","lease":2}"#),
@@ -29,9 +30,9 @@ const CALLS: [(&str, &str); 4] = [
 enum Transport {
     Plain,
     Tls,
-    /// The client sends a second request, which the server does not read before it has answered the first.
+    /// The client sends a second request, which the server does not process until it has responded to the first.
     Pipelined,
-    /// The body has no end.
+    /// The request body uses chunked encoding, and the final chunk is never sent.
     Chunked,
     Websocket,
 }
@@ -48,7 +49,7 @@ fn chunked_request(path: &str, body: &str) -> String {
     format!("POST /v3/{path} HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n{}", chunk(body))
 }
 
-/// Begins a call. Dropping the result closes its connection.
+/// Starts a call. Dropping the result closes its connection.
 async fn start_call(
     server: &Server,
     tls: (&str, &Authority),
@@ -83,7 +84,7 @@ fn call(server: &Server, path: &str, body: &Value) -> Value {
     serde_json::from_str(&response.body).expect("valid JSON")
 }
 
-/// Whether only the key of lease 1 is in the queue.
+/// Checks whether the queue of the lock `l` contains only the holder's key.
 fn has_no_waiter(server: &Server) -> bool {
     call(server, "kv/range", &json!({"key": "bC8=", "range_end": "bDA="}))["count"] == "1"
 }
@@ -110,7 +111,8 @@ async fn a_call_ends_when_its_client_hangs_up() {
     }
 }
 
-/// As in etcd, the call has no timeout of its own, and its target never leads here.
+/// As in etcd, `MoveLeader` has no timeout of its own. The target is dead and never becomes leader, so only the
+/// client's disconnect ends the call.
 #[tokio::test]
 async fn a_transfer_of_leadership_ends_when_its_client_hangs_up() {
     let mut cluster = Cluster::start(3).await;
@@ -133,7 +135,8 @@ async fn a_transfer_of_leadership_ends_when_its_client_hangs_up() {
     until("the call ends", async || has_counted("grpc_server_handled_total")).await;
 }
 
-/// The search for the end of the connection reads these requests first.
+/// The server reads ahead on a watch's connection to detect a disconnect. Further requests that it reads in this way
+/// must still be processed.
 #[tokio::test]
 async fn an_open_watch_takes_further_requests() {
     let server = Server::start(decklog_program(), &[]).await;

@@ -1,4 +1,4 @@
-//! Unusual JSON requests: their errors, and their cost.
+//! Tests the error messages and the memory use of unusual JSON requests.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,5 @@
-//! Health, version and metrics. Status, headers and body match those of etcd, on each kind of listener.
+//! Tests the health, version and metrics endpoints. Status, headers and body must match etcd's on each kind of
+//! listener.
 
 use std::process::Command;
 
@@ -74,10 +75,11 @@ const QUERIES: &[&str] = &[
     "//it's(a)!*;:@&=+$,[]~",
 ];
 
-/// Redirected paths, requested with every method. CORS preflights, and the body and type of a redirect, depend on it.
+/// Paths that get a redirect. They are requested with every method, because CORS preflights and the redirect's body and
+/// content type depend on the method.
 const REDIRECTED: &[&str] = &["//health", "//none"];
 
-/// Both servers, each with a port for metrics and one for HTTP only.
+/// An etcd and a Decklog server, each with a metrics port and an optional HTTP-only port.
 struct ServerPair {
     etcd: Server,
     decklog: Server,
@@ -134,7 +136,7 @@ fn comparable(path: &str, mut response: HttpResponse) -> HttpResponse {
     response
 }
 
-/// Sends all requests to both ports. Returns the differences between the answers.
+/// Sends all requests to an etcd port and a Decklog port. Returns the differences between the responses.
 fn differences(scope: &str, etcd: u16, decklog: u16) -> String {
     let all_methods =
         PATHS.iter().chain(REDIRECTED).flat_map(|path| METHODS.iter().map(move |method| (*method, *path)));
@@ -221,7 +223,7 @@ async fn http_can_have_its_own_port() {
     }
 }
 
-/// Some clients refuse fields that they do not know.
+/// `/version` must have no additional fields, because some clients reject unknown fields.
 #[tokio::test]
 async fn version_has_only_the_fields_of_etcd() {
     let server = Server::start(decklog_program(), &[]).await;

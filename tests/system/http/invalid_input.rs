@@ -1,4 +1,5 @@
-//! Invalid, incomplete and excessive input. The server continues to serve others, and its memory stays small.
+//! Tests invalid, incomplete and excessive input. The server must keep serving other clients, and its memory use must
+//! stay small.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -85,10 +86,10 @@ fn invalid_inputs() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-/// Sends as much as the server reads. It may close the connection early.
+/// Sends as much of `bytes` as a new connection accepts without blocking. The server may close the connection early.
 fn send(port: u16, bytes: &[u8]) -> TcpStream {
     let mut stream = http_client::connect(port);
-    // Otherwise the test would hang if the server stops reading.
+    // With a blocking socket, the test would hang if the server stopped reading.
     stream.set_nonblocking(true).expect("a socket");
     let mut rest = bytes;
     while let Ok(length) = stream.write(rest) {
@@ -168,7 +169,7 @@ async fn large_unneeded_bodies_take_no_memory() {
             "POST {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Type: {content_type}\r\nContent-Length: 104857600\r\n\r\n"
         );
         stream.write_all(head.as_bytes()).expect("the server reads");
-        // The server may close the connection before the end.
+        // The server may close the connection before the whole body is sent.
         let sent = (0..100).take_while(|_| stream.write_all(&chunk).is_ok()).count();
         println!("{path}: {sent} MiB sent");
         let grown = server.metric("process_resident_memory_bytes") - memory;

@@ -1,4 +1,5 @@
-//! The size limits of requests. Above `--max-request-bytes`, the error is etcd's. From 512 KiB above, it is gRPC's.
+//! Tests the request size limits. A request above `--max-request-bytes` gets etcd's error, and a request more than 512
+//! KiB above it gets gRPC's error.
 
 use bytes::Bytes;
 use decklog::wire::etcdserverpb::PutRequest;
@@ -29,7 +30,8 @@ async fn large_requests_are_refused_as_in_etcd() {
         let (etcd, decklog) =
             tokio::join!(Server::start(&etcd, &etcd_flags), Server::start(decklog_program(), &flags));
         let limit = limit.unwrap_or(3 << 19);
-        // Below the first limit, between both, above the second, then below the first again on the same connection.
+        // The sizes are below `--max-request-bytes`, between it and gRPC's limit, above gRPC's limit, and finally small
+        // again on the same connection.
         for bytes in [limit - 200, limit + 1, limit + OVERHEAD - 100, limit + OVERHEAD + 1, 50 << 20, 1] {
             let (expected, found) = (put(&etcd, bytes).await, put(&decklog, bytes).await);
             println!("{bytes}: {found:?}");

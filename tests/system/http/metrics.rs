@@ -1,4 +1,4 @@
-//! The text format of /metrics: the notation of numbers, and compression.
+//! Tests the text format of `/metrics`: number formatting and compression.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};

@@ -1,4 +1,5 @@
-//! `decklog health`, the probe for containers: one line and an exit code. It also works with etcd.
+//! Tests `decklog health`, the probe for containers, which prints one line and sets an exit code. It also works with
+//! etcd.
 
 use std::net::TcpListener;
 use std::process::Command;
@@ -12,7 +13,7 @@ use crate::support::captured::CapturedProcess;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 
-/// Exit code, stdout and stderr.
+/// Runs `decklog health`. Returns its exit code, stdout and stderr.
 fn probe(args: &[&str]) -> (Option<i32>, String, String) {
     let mut command = Command::new(decklog_program());
     let output = CapturedProcess::run(command.arg("health").args(args), "", Duration::from_secs(60));
@@ -55,7 +56,7 @@ async fn probe_works_with_etcd() {
 
 #[test]
 fn probe_stops_at_its_timeout() {
-    // The system accepts connections, but nothing answers.
+    // The kernel accepts connections, but nothing responds.
     let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}", silent.local_addr().expect("an address"));
     let timed_out = not_healthy(&format!("{url} did not respond in time"));

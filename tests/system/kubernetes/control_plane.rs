@@ -43,7 +43,7 @@ pub fn pod_template(image: &str, restarts: &str) -> Value {
 
 pub fn create(api: &ApiServer, path: &str, object: &Value) {
     let (status, response) = api.request("POST", path, object);
-    // 409 means that the leader was killed after the write, before the answer.
+    // 409 means that the leader was killed after the write took effect, but before it responded.
     assert!(matches!(status, 201 | 409), "{path}: {status} {response}");
 }
 

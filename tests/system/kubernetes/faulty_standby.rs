@@ -1,4 +1,4 @@
-//! An API server notices no fault of a standby, whether the voters run Decklog or etcd.
+//! Tests that a Kubernetes API server is unaffected by a faulty standby, whether the voters run Decklog or etcd.
 
 use super::{ApiServer, CONFIG_MAPS, STEADY, Store, config_map};
 use crate::cluster::doctor::server_binaries;
@@ -12,7 +12,7 @@ use crate::support::until::until;
 const TEST: &str = "kubernetes_notices_no_fault_of_a_standby";
 const REVISION: &str = "etcd_debugging_mvcc_current_revision";
 
-/// Each request must succeed at its first attempt.
+/// Creates and reads ConfigMaps. Each request must succeed at its first attempt.
 fn check_requests(api: &ApiServer, fault: &str) {
     for number in 0..30 {
         let name = format!("{fault}-{number}");

@@ -12,7 +12,7 @@ use super::ApiServer;
 /// The interval between heartbeats of a node.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A thread that simulates kubelets until this is dropped.
+/// A thread that simulates kubelets until this value is dropped.
 pub struct Kubelets {
     is_done: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -83,7 +83,7 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// The current time on a fixed date. The API server only needs to see that it changes.
+/// Returns the current time of day on a fixed date. The API server only needs to see the timestamp change.
 fn now() -> String {
     let now =
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("the clock is after 1970").as_secs();

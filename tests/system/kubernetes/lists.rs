@@ -1,5 +1,5 @@
-//! Clients list 20,000 objects in a loop, through an API server without a cache. The controller manager must keep its
-//! leadership. It ends when it cannot renew its lease.
+//! Tests that the controller manager keeps its leadership while clients list 20,000 objects in a loop, through an API
+//! server without a cache. The controller manager exits if it cannot renew its lease.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -22,10 +22,12 @@ const TEST: &str = "endless_lists_cost_no_leadership";
 const OBJECTS: usize = 20_000;
 const LISTERS: usize = 10;
 const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-controller-manager";
-/// The controller manager renews every two seconds. These renewals outlast its lease of 15 seconds.
+/// The number of lease renewals to wait for. The controller manager renews every two seconds, so these outlast its
+/// 15-second lease.
 const RENEWALS: usize = 10;
 
-/// Writes the objects into the store as JSON, which the API server also reads. Creating them would take minutes.
+/// Writes the objects directly to Decklog as JSON, which the API server can also decode. Creating them through the API
+/// server would take minutes.
 async fn fill(store: &Store) {
     let put = |number| {
         let name = format!("n{number:05}");

@@ -1,4 +1,5 @@
-//! A namespace that the controllers have emptied and deleted comes back with one command, from a packed snapshot.
+//! Tests that one command restores a deleted namespace and its objects from a compressed snapshot, after the
+//! controllers have removed them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +15,8 @@ use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::until;
 
-/// A folder in the keys of services has this name, too.
+/// The namespace is called `specs` on purpose: the keys of all services, `/registry/services/specs/…`, also contain
+/// that path segment.
 const NAMESPACE: &str = "/api/v1/namespaces/specs";
 const RESOURCES: [(&str, &str); 10] = [
     ("api/v1", "configmaps"),
@@ -34,7 +36,7 @@ fn path_of(resource: &str) -> String {
     format!("/{group}/namespaces/specs/{resource}")
 }
 
-/// Each object by its resource and name, with its UID and its data.
+/// Returns the UID and data of each object in the namespace, keyed by resource and name.
 fn objects(api: &ApiServer) -> BTreeMap<(&'static str, String), [Value; 2]> {
     let mut objects = BTreeMap::new();
     for (_, resource) in RESOURCES {
@@ -122,7 +124,7 @@ async fn check_namespace_on(test: &str, server: &Path) {
     assert!(output.contains(&format!("Keys restored: {}\n", before.len() + 1)), "{output}");
     until("the API server has all objects", async || objects(&api) == before).await;
 
-    // The garbage collector has seen all objects when it deletes this orphan.
+    // Once the garbage collector deletes this new orphan, it has also seen all restored objects.
     let _manager = start_component(controllers, &api, &key);
     let mut orphan = config_map("orphan");
     orphan["metadata"]["ownerReferences"] =

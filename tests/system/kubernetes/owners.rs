@@ -1,4 +1,4 @@
-//! `restore --into` with objects that have owners, while the real garbage collector runs.
+//! Tests `restore --into` with Kubernetes objects that have owner references, while the real garbage collector runs.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -21,7 +21,7 @@ const THING_KEY: &str = "/registry/test.example/things/default/db";
 const SECRET_KEY: &str = "/registry/secrets/default/db";
 const CLAIM_KEY: &str = "/registry/persistentvolumeclaims/default/db";
 
-/// An API server on one member with a continuous backup. Each object of the tests is named `db`.
+/// An API server on a single member with a continuous backup. Every object that the tests restore is named `db`.
 struct Cluster {
     api: ApiServer,
     store: Store,
@@ -56,7 +56,8 @@ impl Cluster {
         manager
     }
 
-    /// The garbage collector has seen the earlier objects when it deletes a new orphan.
+    /// Waits until the garbage collector has seen all existing objects, by creating an orphan and waiting for its
+    /// deletion.
     async fn wait_for_collection(&self) {
         let mut orphan = config_map("orphan");
         orphan["metadata"]["ownerReferences"] =
@@ -66,7 +67,7 @@ impl Cluster {
         until("the orphan is collected", async || self.api.get(&path).0 == 404).await;
     }
 
-    /// Returns the object as stored.
+    /// Creates an object named `db`, optionally with an owner. Returns the object as stored.
     async fn create(&self, resource: &str, mut object: Value, owner: Option<&Value>) -> Value {
         object["metadata"] = json!({ "name": "db" });
         if let Some(uid) = owner.map(|owner| &owner["metadata"]["uid"]) {
@@ -176,7 +177,7 @@ async fn a_restore_reports_lost_owners_and_revisions_of_terminating_objects() {
     cluster.create(CLAIMS, claim(), None).await;
     let uids = || [THINGS, SECRETS, CLAIMS].map(|resource| cluster.uid(resource));
     let before = uids();
-    // Without the controllers, both objects stay terminating, and the Secret stays intact.
+    // Without the controllers, the claim and the Thing stay terminating, and the Secret stays intact.
     drop(manager);
     cluster.delete(CLAIMS, &json!({}));
     cluster.delete(THINGS, &json!({ "propagationPolicy": "Foreground" }));

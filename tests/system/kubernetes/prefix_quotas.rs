@@ -1,4 +1,4 @@
-//! A custom resource fills its prefix quota under a real API server.
+//! Tests a custom resource that fills its prefix quota under a real Kubernetes API server.
 
 use serde_json::{Value, json};
 
@@ -16,7 +16,8 @@ async fn a_full_custom_resource_stops_nothing_else() {
     let [Some(api_server), Some(kubectl)] = &binaries else { return };
     let flags = ["--prefix-quota=/registry/*/=1MiB", "--election-timeout=3000"];
     let mut store = Store::start_with(&flags.map(str::to_owned)).await;
-    // A lagging member could admit one large report too many. A single one knows all the writes that it has answered.
+    // Use only one member, because a lagging member could admit one large report too many. A member has applied every
+    // write that it acknowledged.
     store.urls.truncate(1);
     let api =
         ApiServer::start((api_server, kubectl), &store, &["--disable-admission-plugins=ServiceAccount"]);

@@ -1,4 +1,4 @@
-//! Deleted objects of a namespace come back from the backup or a snapshot, under a running API server.
+//! Tests restoring deleted Kubernetes objects from the continuous backup or a snapshot, under a running API server.
 
 use std::process::Command;
 
@@ -13,7 +13,7 @@ use crate::support::until::{LIMIT, until, wait_for};
 
 const TEST: &str = "deleted_objects_come_back_from_the_backup";
 
-/// The standard output of a command that succeeds, or else all its output.
+/// Runs a command. Returns its stdout if it succeeds, or its stdout and stderr as the error.
 pub fn run(command: &mut Command) -> Result<String, String> {
     let output = CapturedProcess::run(command, "", LIMIT)?;
     if output.code == Some(0) {
@@ -72,13 +72,13 @@ async fn deleted_objects_come_back_from_the_backup() {
     check_objects_with_finalizers(&api, &backup, restore).await;
 }
 
-/// The number that follows a text.
+/// Returns the number that directly follows `text` in a command's output.
 pub fn number_after(output: &str, text: &str) -> Option<i64> {
     output.split_once(text)?.1.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
 }
 
-/// Prevents this bug: these objects came back with their `deletionTimestamp`. The API server then deleted the definition
-/// again, with all its live objects.
+/// Checks that objects with finalizers are never restored with a `deletionTimestamp`. The API server would delete such
+/// a custom resource definition again, with all its live objects.
 async fn check_objects_with_finalizers(
     api: &ApiServer,
     backup: &str,
@@ -101,7 +101,7 @@ async fn check_objects_with_finalizers(
     for path in [claim.as_str(), DEFINITION] {
         assert_eq!(api.request("DELETE", path, &json!({})).0, 200);
     }
-    // No controller manager runs, which would remove the finalizer of the claim.
+    // Remove the claim's finalizer by hand, because no controller manager is running.
     assert_eq!(api.merge(&claim, &json!({ "metadata": { "finalizers": null } })), 200);
     until("both are gone", async || api.get(&claim).0 == 404 && api.get(DEFINITION).0 == 404).await;
     define_custom_resource(api);

@@ -1,4 +1,4 @@
-//! `--log-outputs=systemd/journal`, with a socket of the test instead of the journal's.
+//! Tests `--log-outputs=systemd/journal`, with a socket owned by the test in place of the journal's socket.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,7 +12,8 @@ use crate::support::peers::{peer_or_skip, skip};
 use crate::support::server::{Launch, decklog_program};
 use crate::support::until::LIMIT;
 
-/// Runs a program in its own namespace. There, the journal's folder is `$0`, or missing if `$0` is empty.
+/// A shell script that runs a command inside a new mount namespace, with the directory `$0` mounted at
+/// `/run/systemd/journal`. If `$0` is empty, the journal's socket is missing.
 const SCRIPT: &str = "mount -t tmpfs tmpfs /run && mkdir -p /run/systemd/journal && \
     if [ -n \"$0\" ]; then mount --bind \"$0\" /run/systemd/journal; fi && exec \"$@\"";
 

@@ -1,4 +1,5 @@
-//! `--log-outputs`: valid and invalid values, log rotation by other programs, and texts that would forge a line.
+//! Tests `--log-outputs`: valid and invalid values, log rotation by external tools, and text that could forge a log
+//! line.
 
 use std::fs;
 use std::process::Command;
@@ -30,7 +31,7 @@ fn unusable_output_is_reported_in_one_line() {
     }
 }
 
-/// As in etcd, which also accepts file URLs.
+/// As in etcd, an output that is listed twice receives each line once, and file URLs are accepted.
 #[tokio::test]
 async fn repeated_outputs_get_each_line_once() {
     for (outputs, file) in [
@@ -48,7 +49,7 @@ async fn repeated_outputs_get_each_line_once() {
     }
 }
 
-/// Like logrotate, with and without `copytruncate`. The server gets no signal.
+/// Rotates the log file as logrotate does, with and without `copytruncate`. The server receives no signal.
 #[tokio::test]
 async fn rotated_log_continues_in_the_new_file() {
     let server = Server::start(decklog_program(), &["--log-outputs=lines"]).await;

@@ -1,4 +1,4 @@
-//! `--enable-log-rotation`, with the same files for etcd and Decklog.
+//! Tests that `--enable-log-rotation` leaves the same files with Decklog as with etcd.
 
 use std::fs;
 use std::io::Read;
@@ -14,7 +14,7 @@ use crate::support::until::wait_for_sync;
 
 const OTHER_FILES: [&str; 2] = ["other-2001-01-01T00-00-00.000.log", "server-notes.log"];
 
-/// The sorted names. The time of this run is replaced by `NOW`.
+/// Returns the sorted file names in `dir`, with timestamps from this test run replaced by `NOW`.
 fn names(dir: &Path) -> Vec<String> {
     let name = |file: std::io::Result<fs::DirEntry>| {
         let mut name = file.expect("a file").file_name().into_string().expect("UTF-8");
@@ -32,7 +32,7 @@ fn names(dir: &Path) -> Vec<String> {
     names
 }
 
-/// Starts a server whose log file is full, and waits for these old files.
+/// Starts a server whose log file is already full, and checks that rotation leaves the rotated files in `expected`.
 async fn rotate(binary: &Path, config: &str, expected: &[&str]) {
     let config = format!("--log-rotation-config-json={config}");
     let launch = Launch::new(binary, &["--log-outputs=logs/server.log", "--enable-log-rotation", &config]);

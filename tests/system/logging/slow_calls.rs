@@ -1,4 +1,4 @@
-//! `--warning-unary-request-duration`. With a limit of a nanosecond, every call is slow.
+//! Tests `--warning-unary-request-duration`. With a limit of one nanosecond, every call counts as slow.
 
 use std::time::Instant;
 
@@ -35,7 +35,7 @@ async fn slow_calls_are_logged_with_etcds_fields() {
     assert!(text(&put["time spent in"]).contains("consensus "), "{put}");
     assert!(range["response count"] == 1 && range["response size"].as_u64() > Some(12), "{range}");
     assert_eq!(line_for("/v3lockpb.Lock/Lock"), None);
-    // The limit is 20 lines in 10 s.
+    // Slow-call warnings are limited to 20 lines per 10 s.
     assert!(count(&lines, SLOW) as u64 <= 20 * (1 + started.elapsed().as_secs() / 10), "{log}");
 }
 

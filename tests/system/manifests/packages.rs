@@ -1,4 +1,5 @@
-//! The files of the archive and of the images, as installers take them out. A small program replaces the binary.
+//! Tests the files in the release archive and the images, extracted as installers do. A small stub replaces the Decklog
+//! binary.
 
 use std::process::Command;
 
@@ -7,7 +8,7 @@ use crate::support::until::LIMIT;
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy");
 
-/// Runs a script in a folder that has the program `small`.
+/// Runs a Bash script in a temporary directory that contains the stub binary `small`.
 fn run_with_stub(script: &str) {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let source = "#include <stdio.h>\nint main(void) { puts(\"Git SHA: decklog 0\"); }\n";

@@ -1,4 +1,4 @@
-//! Who can reach a copy, and what they can change.
+//! Tests who can connect to the temporary copy that `decklog open` serves, and what clients can change in it.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -20,14 +20,14 @@ use crate::support::http_client;
 use crate::support::peers::{peer_or_skip, skip_on_this_machine};
 
 const NOBODY: u32 = 65534;
-/// An empty request of `Alarm` or `Txn` only reads.
+/// The RPCs that a read-only copy allows. `Alarm` and `Txn` are included because their empty requests only read.
 const READS: &str = "Alarm AuthStatus Authenticate Check GetSize Hash HashKV Leader LeaseLeases LeaseTimeToLive List Load \
                      MemberList MemberStatuses MoveStatus Observe PrefixQuotas Range RangeStream RoleGet RoleList \
                      Search Space Status Txn UserGet UserList Watch";
 const WRITES: &str =
     "Campaign Compact DeleteRange LeaseGrant LeaseKeepAlive LeaseRevoke Lock Proclaim Put Resign Unlock";
 
-/// Sends an empty request to each RPC. The copy must refuse all but the allowed ones.
+/// Sends an empty request to each RPC, and checks that the copy refuses all except those listed in `allowed`.
 async fn check_calls(copy: &OpenCopy, allowed: &str) {
     let mut client = Grpc::new(copy.channel());
     for (service, method, ..) in RPCS {
@@ -36,7 +36,7 @@ async fn check_calls(copy: &OpenCopy, allowed: &str) {
         let (mut request, is_allowed) =
             (Request::new(Bytes::new()), allowed.split(' ').any(|name| name == *method));
         if is_allowed {
-            // A lock would wait for the campaign with the same empty name.
+            // Without a timeout, `Lock` would wait behind the earlier `Campaign`, which has the same empty name.
             request.set_timeout(Duration::from_secs(1));
         }
         let refusal = client.server_streaming(request, path, RawCodec).await.err();
@@ -131,7 +131,7 @@ async fn another_user_cannot_connect() {
     let Some(etcdctl) = peer_or_skip(TEST, "etcdctl") else { return };
     let sandbox = Sandbox::with_snapshot().await;
     let copy = sandbox.open("saved");
-    // The private folder alone must suffice, whatever the umask is.
+    // The mode of the copy's own directory must be enough to keep other users out, whatever the umask is.
     for path in [sandbox.path(""), sandbox.copy_dirs()[0].join("socket")] {
         fs::set_permissions(path, PermissionsExt::from_mode(0o777)).expect("changed");
     }

@@ -1,4 +1,4 @@
-//! The folder of a copy, and the command that uses it.
+//! Tests the temporary directory of `decklog open`, and how the tool exits together with its child command.
 
 use std::fs;
 
@@ -22,7 +22,7 @@ async fn open_exits_with_the_code_of_its_command() {
 async fn a_signal_stops_the_command_and_leaves_no_files() {
     let sandbox = Sandbox::with_snapshot().await;
     for (signal, code) in [("HUP", 129), ("INT", 130), ("QUIT", 131), ("TERM", 143)] {
-        // Tests that run in the background inherit ignored signals.
+        // Tests that run in the background inherit ignored signals, so `env --default-signal` resets them.
         let mut open = std::process::Command::new("env");
         open.arg("--default-signal").arg(super::decklog_program()).args(["open", "saved", "--", "cat"]);
         let mut process =
@@ -31,7 +31,7 @@ async fn a_signal_stops_the_command_and_leaves_no_files() {
         process.wait_for_lines(1, LIMIT).expect("the command runs");
         assert_eq!(sandbox.copy_dirs().len(), 1);
         process.signal(signal);
-        // The output is closed only when `cat` has ended, too.
+        // The output pipe closes only once both `decklog open` and `cat` have exited.
         assert_eq!(process.wait_for_end(LIMIT).expect("both end").code, Some(code));
         assert!(sandbox.copy_dirs().is_empty(), "{signal}");
     }

@@ -1,5 +1,5 @@
-//! `restore --into` with `--only` and `--namespace`, on keys like those of Kubernetes. `kubernetes/namespace.rs` has
-//! those of a real API server.
+//! Tests `restore --into` with `--only` and `--namespace`, on handwritten Kubernetes keys. `kubernetes/namespace.rs`
+//! tests with the keys of a real API server.
 
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
@@ -8,11 +8,12 @@ use serde_json::{Value, json};
 use super::{Sandbox, assert_refused, output};
 use crate::support::server::{Server, decklog_program};
 
-/// A Namespace that has only a name, and one whose deletion began 100 s after 1970.
+/// Protobuf-encoded Namespace objects. `ACTIVE` has only a name, and `TERMINATING` has a deletion timestamp 100 s after
+/// the Unix epoch.
 const ACTIVE: &[u8] = b"k8s\0\x12\x05\x0a\x03\x0a\x01n";
 const TERMINATING: &[u8] = b"k8s\0\x12\x06\x0a\x04\x4a\x02\x08\x64";
 const TERMINATING_JSON: &[u8] = br#"{"metadata":{"deletionTimestamp":"1970-01-01T00:01:40Z"}}"#;
-/// `NS` stands for the namespace.
+/// Keys that `--namespace` must restore. `NS` is a placeholder for the namespace.
 const INSIDE: [&str; 7] = [
     "/registry/configmaps/NS/prices",
     "/registry/example.com/events/NS/sale",
@@ -64,7 +65,7 @@ impl Cluster {
         KvClient::new(self.server.channel.clone()).delete_range(all).await.expect("deleted");
     }
 
-    /// From the first that was written.
+    /// Returns the keys under `/`, in order of creation.
     fn keys(&self) -> Vec<String> {
         let keys =
             self.sandbox.ctl(&self.server.launch.client_url(), "get / --prefix --keys-only --sort-by=CREATE");
@@ -145,7 +146,7 @@ async fn a_namespace_terminating_in_the_snapshot_or_the_cluster_is_refused() {
 
 #[tokio::test]
 async fn a_terminating_object_is_not_restored_and_replaces_no_live_one() {
-    // Its timestamp is the end of a grace period of 30 s.
+    // A terminating pod. The deletion timestamp marks the end of its 30 s grace period.
     const POD: &[u8] = b"k8s\0\x12\x08\x0a\x06\x4a\x02\x08\x64\x50\x1e";
     let cluster = Cluster::start().await;
     for (key, value) in [
@@ -163,7 +164,7 @@ async fn a_terminating_object_is_not_restored_and_replaces_no_live_one() {
     cluster.put("/registry/example.com/things/shop/live", b"live").await;
     cluster.assert_fails("--only /registry/pods/shop/old --dry-run", "delete them again: 1.");
     let skipped = output(&mut cluster.sandbox.command(&cluster.restore_args("--namespace shop")));
-    // The custom resource is a failure, but the pod is not.
+    // Skipping the terminating custom resource counts as a failure, but skipping the terminating pod does not.
     assert!(skipped.code == Some(1) && skipped.stderr_text().contains("again: 1."), "{skipped:?}");
     let stdout = skipped.stdout_text();
     for part in [
@@ -190,7 +191,7 @@ async fn a_terminating_pod_does_not_fail_the_restore_of_its_namespace() {
     assert!(cluster.run("--namespace shop").contains("terminating, skipped"));
 }
 
-/// A custom resource whose owners have these UIDs.
+/// Returns the JSON of a custom resource whose owners have the UIDs `owners`.
 fn custom_resource(uid: &str, owners: &[&str], size: u32) -> Vec<u8> {
     let owners: Vec<_> =
         owners.iter().map(|uid| json!({ "kind": "Thing", "name": "db", "uid": uid })).collect();
@@ -325,7 +326,7 @@ async fn an_object_without_its_namespace_gets_a_warning() {
     cluster.put(NAMESPACE, ACTIVE).await;
     assert!(!warns("--dry-run"));
 
-    // This user cannot read the Namespace, and needs no right to it.
+    // The user `ann` cannot read the Namespace object, and the restore must not require that permission.
     cluster.sandbox.ctl(
         &cluster.server.launch.client_url(),
         &format!(

@@ -1,4 +1,4 @@
-//! Snapshots that the real gzip, zip, zstd and tar have packed. No file's name tells its format.
+//! Tests snapshots that were packed by the real gzip, zip, zstd and tar. The file names do not reveal the format.
 
 use std::fs;
 use std::process::Command;
@@ -8,7 +8,7 @@ use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 use crate::support::small_disk::SmallDisk;
 
-/// A desk with the snapshot `saved`, and a cluster that lacks its key.
+/// A sandbox with the snapshot `saved`, and an empty target server to restore into.
 struct Packer {
     sandbox: Sandbox,
     target: Server,
@@ -38,7 +38,7 @@ impl Packer {
             .command(&format!("restore --from packed --only a --command-timeout=60s --into {into}{flags}"))
     }
 
-    /// Puts the key back, and returns its value after deleting it again.
+    /// Restores the key `a` from the file `packed`, deletes the key again, and returns the value that it had.
     fn restored_value(&self, flags: &str) -> String {
         succeeds(&mut self.restore(flags));
         self.sandbox
@@ -68,7 +68,7 @@ async fn each_format_is_recognized_by_its_content() {
         "zip -q made.zip notes saved; cat made.zip",
         "zip -q -0 made.zip saved; cat made.zip",
         "zip -q -fz made.zip saved; cat made.zip",
-        // As from k3s and RKE2: the sizes follow the data.
+        // A streamed zip, as k3s and RKE2 write: each entry's sizes follow its data.
         "zip -q - saved",
         "tar -c saved",
         "tar -c --format=pax backup | zstd",
@@ -116,7 +116,7 @@ async fn several_snapshots_are_listed_and_names_are_not_used_as_paths() {
     }
     assert_eq!([" --entry 1", " --entry 2"].map(|flag| packer.restored_value(flag)), ["1", "2"]);
     assert!(!sandbox.path("out\nside").exists() && sandbox.copy_dirs().is_empty());
-    // The user may have meant the damaged one.
+    // A damaged snapshot in the archive must be reported, because the user may have meant that entry.
     packer.pack("(head -c 4096 /dev/zero; cat second) >newer.db; tar -c saved newer.db");
     let stderr = succeeds(&mut packer.restore(" --dry-run")).stderr_text();
     assert!(stderr.contains("skipped newer.db in packed"), "{stderr}");
@@ -128,7 +128,7 @@ async fn a_damaged_or_truncated_file_fails_and_changes_nothing() {
     let Some(packer) = Packer::new("a_damaged_or_truncated_file_fails_and_changes_nothing").await else {
         return;
     };
-    // Without its digest, only the checksum of the packing protects a database.
+    // The snapshot's digest is removed, so only the archive's checksum can detect corruption.
     packer.pack(
         "head -c -32 saved >db; head -c 20000 /dev/urandom >>db; truncate -s %512 db; echo text >notes",
     );
@@ -169,7 +169,7 @@ async fn unpacking_stops_before_the_disk_is_full() {
     const TEST: &str = "unpacking_stops_before_the_disk_is_full";
     let Some(packer) = Packer::new(TEST).await else { return };
     let disks = [("tiny", 16), ("small", 110)];
-    // The header of this file promises less than it holds.
+    // The snapshot's header declares far less data than the unpacked file contains.
     packer.pack("(cat saved; head -c 200M /dev/zero) | zstd");
     for ((name, mebibytes), reason) in disks.into_iter().zip(["the copy needs", "it is nearly full after"]) {
         let Some(disk) = SmallDisk::mount(TEST, &packer.sandbox.path(name), mebibytes) else { return };

@@ -1,4 +1,4 @@
-//! A copy has the data of its source, and leaves that as it is. What is no source is refused.
+//! Tests that `decklog open` serves the data of its source without modifying the source, and refuses invalid sources.
 
 use std::fs;
 use std::path::Path;
@@ -19,13 +19,13 @@ use crate::support::until::until;
 
 const ALL: &str = "get / --prefix -w json";
 
-/// The revision and the pairs in the output of `ALL`.
+/// Extracts the revision and the key-value pairs from the JSON output of `ctl get`.
 fn state(output: &str) -> (Value, Value) {
     let range: Value = serde_json::from_str(output).expect("JSON");
     (range["header"]["revision"].clone(), range["kvs"].clone())
 }
 
-/// The name, the time of the last change, and the checksum of all below a path.
+/// Lists the name and status change time of everything under `path`, and the checksum of each file.
 fn fingerprint(path: &Path) -> String {
     let mut find = Command::new("find");
     find.arg(path).args(["-printf", "%p %C@\n", "-type", "f", "-exec", "cksum", "{}", "+"]);

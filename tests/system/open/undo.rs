@@ -1,4 +1,4 @@
-//! Keys come back from a snapshot file.
+//! Tests restoring keys from a snapshot file into a running cluster.
 
 use std::path::Path;
 
@@ -20,7 +20,7 @@ async fn check_undo_in(binary: &Path) {
     for (flags, expected) in [
         ("--prefix=/ --dry-run", "/b 3 /new 1 "),
         ("--prefix=/", "/a 2 /b 3 /c 1 /new 1 "),
-        // A file counts as a named moment, so it may replace a newer key.
+        // A snapshot file counts as an explicitly chosen restore point, so `--overwrite` may replace a newer key.
         ("--prefix=/ --overwrite", "/a 2 /b 2 /c 1 /new 1 "),
         ("--prefix=/ --overwrite --revision=3", "/a 1 /b 2 /c 1 /gone 1 /new 1 "),
     ] {

@@ -1,4 +1,5 @@
-//! Files without write permission, and files of other users. The server reports them at the start, not under load.
+//! Tests data files that lack write permission or belong to other users. The server must report such files at startup,
+//! rather than fail under load.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -15,7 +16,7 @@ use crate::support::until::LIMIT;
 /// The user ID of `nobody`.
 const NOBODY: u32 = 65534;
 
-/// The folder and everything below it.
+/// Returns `dir` and all paths below it.
 fn tree(dir: &Path) -> Vec<PathBuf> {
     let mut found = vec![dir.to_owned()];
     for entry in fs::read_dir(dir).expect("a folder") {
@@ -42,14 +43,14 @@ fn last_error(mut command: Command) -> String {
     output.stderr_text().lines().last().unwrap_or_default().to_owned()
 }
 
-/// Prevents this bug: the server started, and ended later at the first file of another user.
+/// Regression test: the server started, and exited only when it reached a file owned by another user.
 #[tokio::test]
 async fn read_only_files_are_reported_at_startup() {
     let server = Server::start(decklog_program(), &[]).await;
     put(&server, "key").await;
     let launch = server.stop().await;
     let data = launch.data_dir();
-    // A copy that every user may run.
+    // Copy the binary to a path from which any user can run it.
     let binary = launch.folder.path().join("decklog");
     copy_executable(decklog_program(), &binary);
     if is_root() {
@@ -75,7 +76,7 @@ async fn read_only_files_are_reported_at_startup() {
     }
 }
 
-/// A separate disk for the data or the log contains a folder `lost+found`, which only root may read.
+/// A dedicated disk for the data or the WAL contains a `lost+found` directory, which only root may read.
 #[tokio::test]
 async fn lost_and_found_directory_is_ignored() {
     for has_wal_dir in [false, true] {
@@ -98,7 +99,7 @@ async fn lost_and_found_directory_is_ignored() {
     }
 }
 
-/// Prevents this bug: the error was "File exists".
+/// Regression test: a data directory that was a dangling symlink produced the misleading error "File exists".
 #[test]
 fn dangling_data_dir_link_is_reported() {
     let launch = Launch::new(decklog_program(), &[]);

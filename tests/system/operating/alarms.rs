@@ -1,4 +1,4 @@
-//! An alarm is logged once, with the numbers that explain it.
+//! Tests that an alarm is logged once, with the numbers that explain it.
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::alarm_request::AlarmAction;
@@ -10,10 +10,10 @@ use crate::support::server::{Server, decklog_program};
 
 const MAX_WRITES: usize = 1000;
 
-/// Prevents this bug: the alarm was not logged.
+/// Regression test: the NOSPACE alarm was not logged.
 #[tokio::test]
 async fn quota_alarm_is_logged_with_its_numbers() {
-    // Only stored bytes count. By default, up to 1 MiB is gathered for a second before it is stored.
+    // Only stored bytes count towards the quota. By default, up to 1 MiB is buffered for a second before it is stored.
     let flags = ["--quota-backend-bytes=100000", "--backend-batch-interval=10ms"];
     let server = Server::start(decklog_program(), &flags).await;
     let mut kv = KvClient::new(server.channel.clone());

@@ -37,7 +37,7 @@ async fn inspect_shows_the_end_of_the_wal_first() {
     assert!(records.lines().filter(is_record).count() >= 100, "{records}");
     let (_, entries) = inspect(&launch, &["--entries"]);
     assert!(entries.lines().filter(|line| line.ends_with(": Put")).count() >= 100, "{entries}");
-    // Without the log, the last entry is the one that the store has applied.
+    // Without the WAL, the last entry is the last one that the store has applied.
     fs::remove_dir_all(launch.data_dir().join("member/wal")).expect("the log exists");
     let (code, text) = inspect(&launch, &[]);
     assert_eq!(code, Some(1), "{text}");
@@ -47,7 +47,7 @@ async fn inspect_shows_the_end_of_the_wal_first() {
 #[tokio::test]
 async fn a_signal_leaves_no_copy_of_the_store() {
     let launch = Server::start(decklog_program(), &[]).await.stop().await;
-    // This file takes no space, but copying it takes minutes.
+    // This sparse file takes no space, but copying it takes minutes.
     let huge_file =
         fs::File::create(launch.data_dir().join("member/store/endless")).expect("the store exists");
     huge_file.set_len(1 << 40).expect("a sparse file");

@@ -1,4 +1,4 @@
-//! A lone member without its log continues from its store, but only with `--force-new-cluster`.
+//! Tests that a single member whose WAL is lost can continue from its store, but only with `--force-new-cluster`.
 
 use std::fs;
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::support::until::until;
 const FORCE: &str = "--force-new-cluster";
 const KEYS: i64 = 50;
 
-/// Starts a server that must end by itself.
+/// Starts a server, and waits until it exits by itself.
 async fn fail_to_start(launch: Launch) -> Launch {
     let mut server = Server::spawn(launch);
     until("the server ends", async || server.exit_report().is_some()).await;
@@ -26,7 +26,7 @@ fn remove(path: &Path) {
     fs::remove_dir_all(path).expect("the folder exists");
 }
 
-/// Creates an empty log for this member.
+/// Creates an empty WAL for the member that `identity` (the contents of `decklog.json`) describes.
 fn create_empty_wal(data: &Path, identity: &serde_json::Value) {
     let id = |field: &str| {
         let text = identity[field].as_str().expect("a text");
@@ -58,7 +58,7 @@ async fn store_is_served_without_the_wal() {
     launch = fail_to_start(launch).await;
     let log = launch.log();
     assert!(log.contains("and with it this member's votes") && log.contains(FORCE), "{log}");
-    // An interrupted start leaves a log without records.
+    // An interrupted startup leaves a WAL without records.
     create_empty_wal(&launch.data_dir(), &before);
     launch = fail_to_start(launch).await;
     assert!(launch.log().contains("it is empty, but the store holds the state after"), "{}", launch.log());
@@ -79,7 +79,7 @@ async fn store_is_served_without_the_wal() {
     assert_eq!(count_keys(&server).await, KEYS + 1);
 }
 
-/// Otherwise an empty cluster would silently replace the old one.
+/// If a member that has lost both WAL and store started, an empty cluster would silently replace the old one.
 #[tokio::test]
 async fn member_without_wal_and_store_does_not_start() {
     let mut launch = create_data().await;

@@ -1,4 +1,4 @@
-//! Clusters whose members are started one by one.
+//! Helpers for clusters whose members are started one by one.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use crate::support::ports::free_port;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::until;
 
-/// The members of a new cluster, not yet started. Each has its own metrics port.
+/// Prepares the members of a new cluster without starting them. Each has its own metrics port.
 pub fn new_members<const COUNT: usize>(binary: &Path, names: [&str; COUNT]) -> [Launch; COUNT] {
     let mut launches = names.map(|_| Launch::new(binary, &[]));
     let urls: Vec<String> = names
@@ -39,7 +39,7 @@ pub async fn start_cluster<const COUNT: usize>(names: [&str; COUNT]) -> [Server;
     servers
 }
 
-/// Waits for a line in a member's log.
+/// Waits until the member's log output contains `text`.
 pub async fn wait_for_log(launch: &Launch, text: &str) {
     until(text, async || launch.log().contains(text)).await;
 }

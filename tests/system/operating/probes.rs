@@ -1,5 +1,5 @@
-//! Health probes and metrics of a member that does not serve clients yet. While it waits for other members, the answers
-//! match those of etcd. Decklog also answers while it opens its data.
+//! Tests the health probes and metrics of a member that does not serve clients yet. While the member waits for its
+//! peers, the responses match etcd's. Decklog also responds while it opens its data.
 
 use std::fs;
 use std::process::Command;
@@ -17,21 +17,21 @@ async fn wait_until_listening(port: u16) {
     until("the member listens", async || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()).await;
 }
 
-/// The status, body and content type of an answer.
+/// Returns the status, body and content type of a response.
 fn response_parts(response: &HttpResponse) -> (u16, String, Option<String>) {
     (response.status, response.body.clone(), response.header("content-type").map(str::to_owned))
 }
 
-/// A script starts a member, and calls it as soon as its port is open.
+/// Scripts start a member and send a request as soon as its port is open. That request must succeed.
 #[tokio::test]
 async fn early_clients_wait_during_a_normal_startup() {
-    // With this election timeout, a start counts as usual for 25 seconds.
+    // This election timeout makes the request timeout 25 s, which is how long a starting member lets clients wait.
     let member = Server::spawn(Launch::new(decklog_program(), &["--election-timeout=10000"]));
     wait_until_listening(member.launch.client_port).await;
     assert_eq!(post(member.launch.client_port, "/v3/kv/put", r#"{"key":"YQ=="}"#).status, 200);
 }
 
-/// Prevents this bug: without `auto`, probes of the client URLs got no answer until there was a quorum.
+/// Regression test: outside auto mode, probes of the client URLs got no response until there was a quorum.
 #[tokio::test]
 async fn a_member_without_quorum_rejects_clients_and_reports_why() {
     let [mut first, ..] = new_members(decklog_program(), ["a", "b", "c"]);
@@ -42,7 +42,7 @@ async fn a_member_without_quorum_rejects_clients_and_reports_why() {
     wait_until_listening(member.launch.client_port).await;
     let ready = assert_not_serving(member.launch.client_port);
     assert!(ready.starts_with("[-]membership failed: "), "{ready}");
-    // curl offers HTTP/2, too.
+    // curl offers HTTP/2 as well as HTTP/1.1.
     let curl = Command::new("curl").args(["-sSk", "--noproxy", "*", &format!("{secure}/livez")]).output();
     assert_eq!(curl.expect("curl is installed").stdout, b"ok\n");
     let Some(etcdctl) = peer_or_skip("a gRPC client with TLS at a waiting member", "etcdctl") else { return };
@@ -58,7 +58,8 @@ async fn a_member_without_quorum_rejects_clients_and_reports_why() {
     assert!(stderr.contains("connection error") && !stderr.contains("handshake"), "{stderr}");
 }
 
-/// Prevents this bug: probes got no answer before the cluster was complete, so the startup probe ended the member.
+/// Regression test: probes got no response until the cluster was complete, so a failing startup probe got the member
+/// killed.
 #[tokio::test]
 async fn first_of_three_members_responds_to_probes() {
     let test = "first_of_three_members_responds_to_probes";

@@ -1,4 +1,4 @@
-//! Members that wait or cannot continue. The log names the reason.
+//! Tests that a member that waits or cannot continue logs the reason.
 
 use std::fs;
 use std::process::Command;
@@ -12,7 +12,7 @@ use crate::support::captured::CapturedProcess;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::LIMIT;
 
-/// Several, because the bug below lost the reason in three of four starts.
+/// Startup is repeated because a past bug was intermittent: it lost the reason for the exit in three of four attempts.
 const STARTUP_ATTEMPTS: usize = 5;
 
 /// Runs a member that must fail. Returns its last line on stderr.
@@ -30,7 +30,7 @@ fn copy(from: &std::path::Path, to: &std::path::Path) {
     assert!(copied.success());
 }
 
-/// Prevents this bug: often the only reason was "not ready: server stopped".
+/// Regression test: often the only reason reported for the exit was "not ready: server stopped".
 #[tokio::test]
 async fn member_with_old_data_reports_the_lost_entry() {
     let [one, two, three] = start_cluster(["a", "b", "c"]).await;
@@ -53,7 +53,8 @@ async fn member_with_old_data_reports_the_lost_entry() {
     drop((two, three));
 }
 
-/// Prevents this bug: one line in ten minutes, without the names of the missing members. SIGTERM ends the wait.
+/// Regression test: a waiting member logged one line in ten minutes, without the names of the missing members. Also
+/// checks that SIGTERM stops the wait.
 #[tokio::test]
 async fn missing_members_are_logged() {
     let [first, second, _] = new_members(decklog_program(), ["alpha", "beta", "gamma"]);
@@ -80,7 +81,7 @@ async fn added_member_that_never_starts_is_logged() {
     assert!(log.contains("waiting for enough of the other members"), "{log}");
 }
 
-/// Prevents this bug: the member tried for a minute, and logged this four times a second.
+/// Regression test: a `--rejoin` that could not succeed was retried for a minute, with four log lines per second.
 #[tokio::test]
 async fn rejoin_fails_in_a_cluster_of_two() {
     let [one, two] = start_cluster(["a", "b"]).await;

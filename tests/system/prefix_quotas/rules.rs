@@ -1,11 +1,12 @@
-//! The spellings of both settings, in flags, variables and the configuration file.
+//! Tests the syntax of `--prefix-quota` and `--compact-when-full` in flags, environment variables and the configuration
+//! file.
 
 use decklog::config::{self, Invocation};
 use proptest::prelude::*;
 
 use crate::support::seeds::properties;
 
-/// The whole configuration as text, or its error.
+/// Loads the configuration, and returns its `Debug` output or the error message.
 fn load(flag: &str, variables: &[(&str, &str)]) -> Result<String, String> {
     let variables = Vec::from_iter(variables.iter().map(|(name, value)| (name.into(), value.into())));
     match config::load(vec![flag.into()], &variables, &|_| false) {

@@ -1,4 +1,5 @@
-//! Who gets through the gRPC proxy, and with whose rights. `cluster/users/callers.rs` compares every call with etcd.
+//! Tests which clients the gRPC proxy accepts, and whose permissions their requests have. `cluster/users/callers.rs`
+//! compares every call with etcd.
 
 use std::fs;
 use std::time::Duration;
@@ -30,7 +31,7 @@ pub(super) fn secure_channel(proxy: &Proxy, tls: &TlsArguments) -> Channel {
     Endpoint::from_shared(proxy.url()).expect("a valid URL").connect_with_connector_lazy(dialer)
 }
 
-/// root and ann may do everything, and bob nothing.
+/// Enables authentication. The users root and ann have all permissions, and bob has none.
 fn enable_users(server: &Server) {
     for words in [
         "user add root:word",
@@ -65,7 +66,7 @@ async fn each_call_has_only_the_permissions_of_its_own_token() {
     );
     assert_eq!(get(proxy.port, "/health").status, 200);
 
-    // etcd's proxy would serve all these watches with the token of the first.
+    // etcd's proxy would serve all the following watches with the first watch's token.
     let mut first = watch(&channel, &ann, vec![create("a")]).await;
     assert!(!next(&mut first).await.canceled);
     assert!(next(&mut watch(&channel, &bob, vec![create("a")]).await).await.canceled);
@@ -78,7 +79,8 @@ async fn each_call_has_only_the_permissions_of_its_own_token() {
     assert_eq!(next(&mut second).await.events.len(), 1);
 }
 
-/// etcd extends a token's lifetime only at the member that receives it. Here, the other member never knew the token.
+/// The proxy must not fail over when a client cancels a call, because etcd extends a token's lifetime only at the
+/// member that receives it. In this test, the second server never knew the token, so a failover would be noticed.
 #[tokio::test]
 async fn an_abandoned_call_keeps_the_login() {
     let Some(etcd) = peer_or_skip("an_abandoned_call_keeps_the_login", "etcd") else { return };
@@ -125,7 +127,7 @@ async fn a_certificate_with_a_common_name_is_refused_at_startup_and_on_reload() 
         let channel = secure_channel(&proxy, &client_tls(&authority, "root"));
         let refused = read(&channel, "", "a", "").await;
         assert_eq!(refused.expect_err("no certificate names the user").code(), Code::PermissionDenied);
-        // A member would allow these to every certificate.
+        // A member would allow the following requests for any client certificate, including the proxy's.
         let mut with_empty_token = tonic::Request::new(pb::LeaseGrantRequest { ttl: 60, id: 0 });
         with_empty_token.metadata_mut().insert("token", "".parse().expect("the value is ASCII"));
         let mut leases = pb::lease_client::LeaseClient::new(channel.clone());

@@ -1,4 +1,5 @@
-//! Calls through the gRPC proxy have the results of a member. Most of these tests name a fault of etcd's proxy.
+//! Tests that calls through the gRPC proxy have the same results as direct calls to a member. Most of these tests cover
+//! a defect of etcd's proxy.
 
 use std::fs;
 
@@ -154,12 +155,13 @@ async fn both_proxies_work_in_front_of_etcd() {
     assert_eq!(read(&server.channel, "", "\0", "\0").await.expect("read"), ["a=1", "shop/a=1"]);
 }
 
-/// The member is to send 128 MB. Meanwhile, other calls of the same connection go on, and afterwards no event is lost.
+/// The member has 128 MB of events for a stream that the client does not read. Other calls on the same connection must
+/// continue, and no event may be lost once the client reads again.
 #[tokio::test]
 async fn a_client_that_stops_reading_leaves_memory_flat() {
     const WATCHERS: usize = 50;
     const PUTS: usize = 40;
-    /// In a namespace, the proxy holds a few copies of one response, which has several megabytes.
+    /// With `--namespace`, the proxy holds a few copies of one response, which has several megabytes.
     const MAX_GROWTH_KIB: u64 = 40 << 10;
     let server = Server::start(decklog_program(), &[]).await;
     let members = [server.launch.client_url()];

@@ -1,4 +1,4 @@
-//! The gRPC proxy when members and clients fail. Where the frames matter, the test itself plays the member.
+//! Tests the gRPC proxy when members and clients fail. Tests that must control HTTP/2 frames use a fake member.
 
 use std::time::{Duration, Instant};
 
@@ -19,10 +19,10 @@ use crate::support::until::{LIMIT, until, until_within};
 
 type Call = (Request<RecvStream>, SendResponse<Bytes>);
 
-/// A member whose calls the test answers.
+/// A listener that stands in for a member. The test itself responds to the calls.
 struct FakeMember(TcpListener);
 
-/// One connection to it.
+/// One connection from the proxy to a `FakeMember`.
 struct FakeConnection {
     calls: mpsc::Receiver<Call>,
     task: JoinHandle<()>,
@@ -60,7 +60,7 @@ async fn raw_client(proxy: &Proxy) -> (client::SendRequest<Bytes>, JoinHandle<Re
     (sender, tokio::spawn(connection))
 }
 
-/// An empty put with this token.
+/// Sends an empty put request with the authentication token `token`.
 fn send(client: &mut client::SendRequest<Bytes>, token: &str) -> client::ResponseFuture {
     let request =
         Request::post("http://proxy/etcdserverpb.KV/Put").header("content-type", "application/grpc");
@@ -86,7 +86,7 @@ async fn a_message_may_arrive_in_arbitrary_chunks() {
         Request::post("http://proxy/etcdserverpb.KV/Put").header("content-type", "application/grpc");
     let (response, mut body) =
         client.send_request(request.body(()).expect("valid"), false).expect("it is open");
-    // The prefix of the message, and the key.
+    // The 5-byte gRPC message prefix, followed by the encoded key `a`.
     for byte in [0, 0, 0, 0, 3, 0x0a, 1, b'a'] {
         body.send_data(vec![byte].into(), false).expect("the stream is open");
     }
@@ -95,7 +95,7 @@ async fn a_message_may_arrive_in_arbitrary_chunks() {
     assert_eq!(read(&server.channel, "", "\0", "\0").await.expect("read"), ["shop/a="]);
 }
 
-/// A member that is sick or starts accepts connections, and closes them.
+/// An unhealthy or starting member accepts connections, and then closes them.
 #[tokio::test]
 async fn no_write_goes_to_an_unhealthy_member() {
     let unhealthy = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
@@ -154,7 +154,7 @@ async fn unfinished_requests_in_a_namespace_have_a_limit() {
                 Request::post("http://proxy/etcdserverpb.KV/Put").header("content-type", "application/grpc");
             let (response, mut body) =
                 client.send_request(request.body(()).expect("valid"), false).expect("it is open");
-            // It announces 16 MiB.
+            // This gRPC message prefix announces 16 MiB, which never arrive.
             body.send_data(vec![0, 1, 0, 0, 0].into(), false).expect("the stream is open");
             (response, body)
         })
@@ -173,7 +173,7 @@ async fn plain_http_with_the_grpc_content_type_reaches_no_member() {
     assert_eq!(with_timeout(response).await.expect("an answer").status(), 404);
 }
 
-/// Clients take a closed connection for `Unavailable`, but a status after half a message for an internal error.
+/// Clients treat a closed connection as `Unavailable`, but a status after a partial message as an internal error.
 #[tokio::test]
 async fn half_a_message_closes_the_connection() {
     let (member, proxy) = FakeMember::behind_proxy().await;
@@ -209,7 +209,7 @@ async fn member_failure_closes_streams_but_not_the_client_connection() {
     assert_eq!(with_timeout(stream.message()).await.expect_err("the stream ends").code(), Code::Unavailable);
     put(&channel, "a", "1").await.expect("the other member answers");
 
-    // A member that stops announces it first.
+    // Unlike a killed member, a member that shuts down announces the shutdown first.
     other.stop().await;
     until("Go's client may repeat even a write", async || {
         put(&channel, "a", "2").await.expect_err("no member runs").message()
@@ -236,7 +236,7 @@ async fn clients_fail_over_from_a_hung_member() {
     for _ in 0..3 {
         assert_ne!(put(&proxy.channel(), "a", "2").await.expect("no write goes to it").member_id, id);
     }
-    // This client gives up each call before the next ping.
+    // This client cancels each call before the proxy's next ping to the member.
     until("the old connection has another member", async || {
         let result = tokio::time::timeout(Duration::from_secs(1), put(&channel, "a", "3")).await;
         result.is_ok_and(|result| result.is_ok_and(|header| header.member_id != id))
@@ -245,8 +245,8 @@ async fn clients_fail_over_from_a_hung_member() {
     assert_eq!(proxy.log().matches("deactivated endpoint").count(), 1, "{}", proxy.log());
 }
 
-/// Clients renew a lease after a third of its TTL. Their own pings end at the proxy, so they rely on it to end a
-/// stream to a hanging member.
+/// Clients renew a lease after a third of its TTL. Their own pings reach only the proxy, so they rely on the proxy to
+/// close a stream to a hung member.
 #[tokio::test]
 async fn streams_to_a_hanging_member_end_after_15_seconds() {
     let (server, proxy) = proxied(&[]).await;
@@ -271,7 +271,7 @@ async fn only_a_stricter_etcd_refuses_the_pings() {
     }
     let has_remedy = async || all[1].1.log().contains("set --dial-keepalive-time above");
     until_within(2 * LIMIT, "the proxy names the remedy", has_remedy).await;
-    // The other watch has been idle for longer.
+    // The watch on the etcd with default flags has been idle for even longer, and must still be open.
     let (server, _, stream) = &mut all[0];
     put(&server.channel, "a", "1").await.expect("written");
     assert_eq!(next(stream).await.events.len(), 1);

@@ -1,4 +1,4 @@
-//! `decklog gateway`.
+//! Tests `decklog gateway`, the TCP proxy.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -11,7 +11,8 @@ use crate::support::server::{Server, decklog_program};
 use crate::support::until::until;
 use crate::tls::{authority, client_tls, with_tls};
 
-/// Serves a port. Each connection gets `answer` after its first byte. Without an answer, connections stay silent.
+/// Listens on `port`, and returns the address. Each connection gets `response` after its first byte, or stays open and
+/// silent if `response` is `None`.
 async fn fake_member(port: u16, response: Option<&'static [u8]>) -> String {
     let listener = TcpListener::bind(("127.0.0.1", port)).await.expect("a free port");
     tokio::spawn(async move {
@@ -27,13 +28,13 @@ async fn fake_member(port: u16, response: Option<&'static [u8]>) -> String {
     format!("127.0.0.1:{port}")
 }
 
-/// The answer to one byte, on a new connection whose sending side is then closed.
+/// Sends one byte on a new connection, closes the sending side, and returns the response.
 async fn exchange(gateway: &Proxy) -> String {
     let mut socket = TcpStream::connect(("127.0.0.1", gateway.port)).await.expect("the gateway listens");
     socket.write_all(b"?").await.expect("it is buffered");
     socket.shutdown().await.expect("it is open");
     let mut response = String::new();
-    // A refusal may be a reset.
+    // If no member is available, the connection may be reset, so read errors are ignored.
     drop(with_timeout(socket.read_to_string(&mut response)).await);
     response
 }
@@ -65,7 +66,7 @@ async fn a_failed_member_is_tried_if_no_other_is_left_or_after_the_delay() {
     until("the delay is over", async || exchange(&short_delay).await == "a").await;
 }
 
-/// A sick member of Decklog closes the connection, with TLS after an alert.
+/// An unhealthy Decklog member closes the connection. With TLS, it first sends an alert, whose first byte is 0x15.
 #[tokio::test]
 async fn new_connections_avoid_an_unhealthy_or_hung_member() {
     for response in [Some(&b""[..]), Some(b"\x15"), None] {

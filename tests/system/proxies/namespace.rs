@@ -1,4 +1,4 @@
-//! `--namespace`. `compat/proxied.rs` runs random programs in one.
+//! Tests the gRPC proxy's `--namespace`. `compat/proxied.rs` runs random operation sequences in a namespace.
 
 use bytes::Bytes;
 use decklog::wire::{RPCS, RawCodec, etcdserverpb as pb};
@@ -14,7 +14,7 @@ use tonic::{Code, Request, Status};
 
 use super::{next, pair_text, proxied, put, read, watch};
 
-/// The neighbours of the namespace, and the key that equals its prefix.
+/// Keys outside the namespace `shop/`: its neighbours in key order, and the key that equals the prefix.
 const OUTSIDE: [&str; 5] = ["a", "shop", "shop/", "shop0", "z"];
 
 async fn call(channel: &Channel, path: &str, message: Vec<u8>) -> Result<Bytes, Status> {
@@ -76,7 +76,7 @@ async fn compressed_and_repeated_keys_get_the_prefix() {
     put(&channel, "a", "x".repeat(5000)).await.expect("written");
     let before = kv.put(request("a")).await.expect("written").into_inner().prev_kv.expect("the old pair");
     assert_eq!(pair_text(&before), format!("a={}", "x".repeat(5000)));
-    // In protobuf, the last of repeated fields counts.
+    // In protobuf, the last occurrence of a field wins.
     let twice = [request("b").encode_to_vec(), request("c").encode_to_vec()].concat();
     call(&channel, "/etcdserverpb.KV/Put", twice).await.expect("written");
     assert_eq!(read(&server.channel, "", "\0", "\0").await.expect("read"), ["shop/a=", "shop/c="]);

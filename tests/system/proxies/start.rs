@@ -1,4 +1,4 @@
-//! The command lines of both proxies, and their start and stop.
+//! Tests the command lines, startup and shutdown of `decklog gateway` and `decklog grpc-proxy`.
 
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
@@ -16,7 +16,8 @@ fn run(binary: &Path, words: &str) -> Output {
     CapturedProcess::run(Command::new(binary).args(words.split(' ')), "", LIMIT).expect("the command ends")
 }
 
-/// The only line of a start that fails. `PORT` stands for the port of the listener.
+/// Starts a proxy that must fail, and returns its single line on stderr. `PORT` in `words` stands for the listener's
+/// port.
 pub(super) fn startup_error(words: &str) -> String {
     let (command, flags) = words.split_once(" start").expect("the words have a verb");
     let endpoints = if flags.contains("--endpoints") { "" } else { " --endpoints=unix:///none" };
@@ -94,7 +95,8 @@ async fn flags_without_effect_get_a_warning() {
     }
 }
 
-/// Hosts often set etcdctl's variables for all processes. They must give the proxy neither a user nor other members.
+/// Hosts often set etcdctl's environment variables for all processes. The proxies must not take their identity or
+/// endpoints from those variables.
 #[tokio::test]
 async fn proxies_start_and_stop_under_a_systemd_unit_for_etcd() {
     let server = Server::start(decklog_program(), &[]).await;

@@ -1,4 +1,5 @@
-//! HashKV at compacted revisions. A compaction does not change the hash, and all members and etcd have the same one.
+//! Tests HashKV at compacted revisions. A compaction must not change the hash, and all members must report the same
+//! hash as etcd.
 
 use std::path::Path;
 
@@ -16,7 +17,7 @@ use crate::support::until::{until, wait_for};
 /// The hashed revision, the compacted revision and the hash, or the error text.
 type HashResult = Result<(i64, i64, u32), String>;
 
-/// The number of compactions whose hash is kept: the newest ones.
+/// The number of most recent compactions whose hash a member retains.
 const KEPT_HASHES: usize = 10;
 const ROUNDS: usize = KEPT_HASHES + 4;
 const LAST_ROUND: usize = ROUNDS - 1;
@@ -47,8 +48,8 @@ async fn compact(channel: &Channel, revision: i64, physical: bool) {
     KvClient::new(channel.clone()).compact(compaction).await.expect("the compaction succeeds");
 }
 
-/// Compacts at deletions and at puts, and defragments after each compaction. The last one leaves no key.
-/// Returns each compacted revision's hash before and after its compaction, and at the end the hashes of all revisions.
+/// Compacts at deletions and at puts, and defragments after each compaction. The last compaction leaves no key. Returns
+/// the server, each compacted revision's hash before and after its compaction, and the final hashes of all revisions.
 async fn compact_repeatedly(binary: &Path) -> (Server, Vec<[HashResult; 2]>, Vec<HashResult>) {
     let server = Server::start(binary, &[]).await;
     let channel = server.channel.clone();
@@ -98,7 +99,8 @@ async fn compaction_keeps_the_hash() {
     }
 }
 
-/// One member has hardly begun to compact, one joins by a snapshot, and one restarts.
+/// All members must report the same hashes, although one has barely started compacting, one joined from a snapshot, and
+/// one has restarted.
 #[tokio::test]
 async fn unfinished_compaction_keeps_the_hash() {
     let mut launches = new_cluster(decklog_program(), 3, &[]);
@@ -136,12 +138,12 @@ async fn unfinished_compaction_keeps_the_hash() {
     assert!(removed[1] < removed[0], "the second member should still be compacting: {removed:?}");
 }
 
-/// Adds a member. It first receives a snapshot.
+/// Adds and starts a new member, which receives its initial state as a snapshot.
 async fn join(servers: &[Server]) -> Server {
     let mut launch = Launch::new(decklog_program(), &["--name=new", "--initial-cluster-state=existing"]);
     let url = format!("http://127.0.0.1:{}", launch.peer_port);
     let request = pb::MemberAddRequest { peer_ur_ls: vec![url.clone()], is_learner: false };
-    // Refused until the members have been connected for a while.
+    // `MemberAdd` is rejected until the existing members have been connected for a while.
     let added = wait_for(async || {
         ClusterClient::new(servers[0].channel.clone()).member_add(request.clone()).await.ok()
     });

@@ -1,4 +1,4 @@
-//! Our etcdutl, called by that name. Real etcdutl and real etcd judge it.
+//! Tests Decklog when it is invoked as `etcdutl`, by comparing it with the real etcdutl and etcd.
 
 use std::fs;
 use std::os::unix::process::CommandExt;
@@ -14,7 +14,7 @@ use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::LIMIT;
 
-/// Returns the exit code, and the line of the error or else the output.
+/// Runs `binary` under the name `etcdutl`. Returns the exit code, and the error line if there is one, or else stdout.
 fn outcome(binary: &Path, dir: &Path, line: &str) -> (i32, String) {
     let mut command = Command::new(binary);
     command.arg0("etcdutl").current_dir(dir).args(line.split(' '));

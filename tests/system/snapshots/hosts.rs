@@ -1,4 +1,5 @@
-//! Restores on the hosts of operators: interrupted, as root for another user, and without a name for loopback.
+//! Tests restores under conditions found on real hosts: interrupted, run as root for another user, or unable to resolve
+//! `localhost`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
@@ -18,7 +19,7 @@ use crate::support::until::{LIMIT, until};
 const SERVICE_UID: u32 = 61_234;
 const LOGIN_UID: u32 = 1234;
 
-/// The settings of a member without data. Its folder has the snapshot `saved`, with one key.
+/// Prepares a member without data. Its working directory contains the snapshot `saved`, which has one key.
 async fn with_snapshot() -> Launch {
     let server = Server::start(decklog_program(), &[]).await;
     let (launch, at) = (Launch::new(decklog_program(), &[]), builtin::flags_for(&server));
@@ -67,7 +68,7 @@ async fn an_interrupted_restore_is_refused_and_repeatable() {
     first.signal("TERM");
     assert_ne!(first.end(LIMIT).expect("the restore ends").code, Some(0));
 
-    // A further attempt that fails leaves the directory refused.
+    // The server refuses the half-restored directory, even after another failed restore.
     fs::write(dir.join("damaged"), [1; 8224]).expect("the file is written");
     for attempt in [None, Some(format!("damaged {dir_flags}"))] {
         attempt.inspect(|words| assert_eq!(run(&mut restore(&launch, words)).code, Some(1)));
@@ -95,7 +96,7 @@ async fn root_restores_for_the_owner_of_the_directory() {
         fs::create_dir(dir.join(name)).expect("the folder is created");
         chown(dir.join(name), Some(owner), Some(owner)).expect("root may");
     }
-    // systemd links the state directory of a dynamic user like this.
+    // For a unit with a dynamic user, systemd makes the state directory a symlink into `private`.
     symlink("private", dir.join("data")).expect("the link is created");
     for (flags, created, owner) in [
         ("--data-dir=data --wal-dir=logs/one", &["private", "logs"][..], SERVICE_UID),

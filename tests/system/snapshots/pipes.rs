@@ -1,4 +1,4 @@
-//! A snapshot leaves and enters a container without a shell, through standard output and standard input.
+//! Tests sending and receiving a snapshot through stdout and stdin, as needed for a container without a shell.
 
 use std::fs::{self, File};
 use std::process::Command;
@@ -10,7 +10,7 @@ async fn only_complete_snapshots_pass_through_pipes() {
     let server = Server::start(decklog_program(), &[]).await;
     let save = || {
         let mut command = Command::new(decklog_program());
-        // As in the pods of the chart.
+        // The Helm chart's pods set these variables.
         command.env("DECKLOG_FLAGS_OVERRIDE", "true").env("ETCDCTL_ENDPOINTS", "unix://absent");
         command.args(["ctl", "snapshot", "save", "/dev/stdout", "--endpoints", &server.launch.client_url()]);
         command

@@ -1,4 +1,5 @@
-//! Restores with the flags of runbooks, and of unusual files. Decklog then serves what etcd serves.
+//! Tests restores with the flags that runbooks use, and from unusual snapshot files. Decklog must then serve the same
+//! data as etcd.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -16,7 +17,7 @@ use crate::support::peers::peer_or_skip;
 use crate::support::scrape::Scrape;
 use crate::support::server::{Launch, Server, decklog_program};
 
-/// Saves a snapshot in the server's folder, with the tool of Decklog.
+/// Saves a snapshot to the server's working directory, using Decklog's tool.
 fn save(server: &Server) -> PathBuf {
     let file = server.launch.folder.path().join("saved");
     let name = file.to_str().expect("a plain name");
@@ -47,7 +48,8 @@ fn status(file: &Path) -> serde_json::Value {
     serde_json::from_str(&run(decklog_program(), &["snapshot", "status", file, "-w", "json"])).expect("JSON")
 }
 
-/// etcd marks the raised revision with an empty pair. HashKV and later snapshots contain it.
+/// etcd records a bumped revision with an empty key-value pair, the bump marker. HashKV and later snapshots include the
+/// marker.
 #[tokio::test]
 async fn bumped_revision_gives_the_same_hash_as_etcd() {
     let binaries =
@@ -56,7 +58,7 @@ async fn bumped_revision_gives_the_same_hash_as_etcd() {
     let (etcd, decklog) = ((&*etcd, &*etcdutl), (decklog_program(), decklog_program()));
     let mut source = Server::start(decklog_program(), &[]).await;
     let mut revision = put(&source, "a", 0).await;
-    // The second restore meets the mark of the first. The third one only passes a mark on.
+    // The second restore finds the bump marker of the first. The third does not bump, and only preserves a marker.
     for bump in [100, 10_000_000_000, 0] {
         let flags = if bump > 0 { format!("--bump-revision {bump} --mark-compacted") } else { String::new() };
         let file = save(&source);
@@ -68,7 +70,7 @@ async fn bumped_revision_gives_the_same_hash_as_etcd() {
             assert_eq!(put(server, "b", 0).await, revision + 1);
         }
         assert_eq!(read_state(&restored).await, read_state(&expected).await, "{flags}");
-        // The mark is no key.
+        // The bump marker does not count as a key.
         let keys = if bump == 100 { 2 } else { 3 };
         let space = UsageClient::new(restored.channel.clone()).space(SpaceRequest::default()).await;
         assert_eq!(space.expect("a report").into_inner().total.map(|total| total.keys), Some(keys));
@@ -94,7 +96,7 @@ async fn key_without_its_lease_is_restored() {
     LeaseClient::new(server.channel.clone()).lease_grant(lease).await.expect("granted");
     put(&server, "a", LEASE.into()).await;
     let file = save(&server);
-    // Gives the lease another id, in the key of its entry and in the value.
+    // Change the lease's ID in both the key and the value of its bbolt entry, so that `a` refers to a missing lease.
     let mut bytes = fs::read(&file).expect("the snapshot exists");
     let at = bytes.windows(4).position(|found| found == [0, LEASE, 8, LEASE]).expect("the lease is there");
     (bytes[at + 1], bytes[at + 3]) = (LEASE + 1, LEASE + 1);

@@ -1,4 +1,5 @@
-//! The tools that log in use TLS whenever etcdctl does. Otherwise a password would cross the network in plain text.
+//! Tests that the tools that log in use TLS whenever etcdctl does, so that no password crosses the network in plain
+//! text by accident.
 
 use std::path::Path;
 use std::process::Command;
@@ -16,7 +17,8 @@ use crate::tls::{authority, with_tls};
 /// The first byte of a TLS handshake. HTTP/2 begins with a letter.
 const HANDSHAKE: u8 = 22;
 
-/// A scheme, a flag or a variable, and whether the connection has TLS. The tools run in the folder of `ca.crt`.
+/// Each case has a URL scheme, flags or environment variables, and whether the connection must use TLS. The tools run
+/// in the directory that contains `ca.crt`.
 const CASES: [(&str, &str, bool); 10] = [
     ("", "--cacert=ca.crt", true),
     ("", "ETCDCTL_CACERT=ca.crt", true),
@@ -30,7 +32,7 @@ const CASES: [(&str, &str, bool); 10] = [
     ("http://", "--cacert=ca.crt", false),
 ];
 
-/// A command in `folder`. Words that begin with `ETCDCTL_` are variables.
+/// Builds a command that runs in `dir`. Words that start with `ETCDCTL_` become environment variables.
 fn command(binary: &Path, dir: &str, words: &str) -> Command {
     let mut command = Command::new(binary);
     for word in words.split_whitespace() {
@@ -43,7 +45,8 @@ fn command(binary: &Path, dir: &str, words: &str) -> Command {
     command
 }
 
-/// Runs a tool against a listener of the test. `tool` ends with the flag for the endpoint.
+/// Runs a tool against a bare listener for each case, and checks whether it starts a TLS handshake. `tool` holds the
+/// arguments, and ends with the endpoint flag.
 async fn check_cases(binary: &Path, tool: &str, cases: &[(&str, &str, bool)]) {
     let (_dir, authority) = authority();
     for (scheme, flags, has_tls) in cases {

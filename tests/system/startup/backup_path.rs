@@ -1,4 +1,5 @@
-//! Shell syntax in `--backup-to`, as Docker's `--env-file`, systemd and Kubernetes leave it.
+//! Tests unexpanded shell syntax in `--backup-to`, which Docker's `--env-file`, systemd and Kubernetes pass through
+//! literally.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! The data directory: its name, mode, lock and format, and foreign contents that stay untouched.
+//! Tests the data directory's name, mode, lock and format, and that foreign contents are left untouched.
 
 mod layout;
 mod location;
@@ -16,7 +16,7 @@ use crate::support::server::{Launch, Server, decklog_program};
 
 const READY: &str = "ready to serve client requests";
 
-/// Flags of a second server on ports of its own.
+/// Returns the flags for a member named `two` on the ports of `launch`, without `--data-dir`.
 fn flags(launch: &Launch) -> [String; 6] {
     let (client, peer) = (launch.client_url(), format!("http://127.0.0.1:{}", launch.peer_port));
     [
@@ -29,7 +29,7 @@ fn flags(launch: &Launch) -> [String; 6] {
     ]
 }
 
-/// The paths and contents of everything in a folder.
+/// Returns the relative path and contents of everything under `dir`.
 fn content(dir: &Path) -> Vec<(String, Vec<u8>)> {
     let mut found = Vec::new();
     for name in list_names(dir) {
@@ -94,7 +94,7 @@ async fn a_port_in_use_prevents_any_write() {
     first.stop().await;
 }
 
-/// Starts Decklog on a folder that it must refuse and leave unchanged.
+/// Starts Decklog on the data directory `dir`, and checks that it fails with `line` and changes nothing.
 fn assert_refused_unchanged(dir: &Path, line: &str) {
     let launch = Launch::new(decklog_program(), &[]);
     let before = content(dir);
@@ -125,7 +125,7 @@ async fn newer_formats_fail_and_older_ones_upgrade() {
     let current: serde_json::Value = serde_json::from_str(&text).expect("decklog.json is JSON");
     let format = current["format"].as_u64().expect("the format is a number");
     let mut newer = current.clone();
-    // A directory gets this format with the first data that older releases cannot read.
+    // A directory is raised to the newest format once it holds data that older releases cannot read.
     let newest = format + u64::from(decklog::version::RELEASE);
     newer["format"] = (newest + 1).into();
     fs::write(&identity, newer.to_string()).expect("decklog.json can be written");

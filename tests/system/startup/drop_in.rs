@@ -1,5 +1,5 @@
-//! Existing configurations of etcd start this server: flags of kubeadm, etcd's sample file, variables of packages and
-//! images.
+//! Tests that existing etcd configurations start Decklog: kubeadm's flags, etcd's sample file, and the environment
+//! variables of packages and images.
 
 use std::fs;
 
@@ -12,13 +12,13 @@ use crate::support::ports::free_port;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::tls;
 
-/// The last flags of kubeadm's static pod before Kubernetes 1.34.
+/// The version-specific flags of kubeadm's static pod before Kubernetes 1.34.
 const BEFORE_1_34: &[&str] =
     &["--experimental-initial-corrupt-check=true", "--experimental-watch-progress-notify-interval=5s"];
 const SINCE_1_34: &[&str] =
     &["--feature-gates=InitialCorruptCheck=true", "--watch-progress-notify-interval=5s"];
 
-/// The flags of kubeadm for the first control-plane node, on loopback. The test adds a client URL without TLS.
+/// Returns kubeadm's flags for the first control-plane node, on loopback, plus a client URL without TLS.
 fn kubeadm(launch: &Launch, authority: &Authority, version_flags: &[&str]) -> Vec<String> {
     let secure_client = format!("https://127.0.0.1:{}", free_port());
     let peer = format!("https://127.0.0.1:{}", launch.peer_port);

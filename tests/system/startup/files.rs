@@ -1,4 +1,4 @@
-//! Configuration files: YAML and JSON, durations with units and in nanoseconds, and mistakes.
+//! Tests configuration files: YAML and JSON, durations with units and in nanoseconds, and invalid contents.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +8,8 @@ use crate::support::server::{Launch, Server, decklog_program};
 use decklog::wire::etcdserverpb::MemberListRequest;
 use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
 
-/// Starts a server with all flags in a file. `text` gets the client URL, the peer URL and the folder.
+/// Starts a server with all settings in a configuration file. `text` builds the file from the client URL, the peer URL
+/// and the working directory.
 async fn serve(text: impl Fn(&str, &str, &Path) -> String) -> Server {
     let mut launch = Launch::new(decklog_program(), &[]);
     let path = launch.folder.path().join("config");
@@ -84,7 +85,7 @@ async fn utf_16_and_yaml_1_1_are_accepted() {
     server.stop().await;
 }
 
-/// Contents of files, with the reason of the refusal.
+/// Invalid configuration files, each with the expected error.
 const REFUSED: &[(&str, &str)] = &[
     ("nmae: one\n", "line 1: unknown key \"nmae\": did you mean name?"),
     ("ETCD_NAME: one\n", "line 1: unknown key \"ETCD_NAME\": did you mean name?"),

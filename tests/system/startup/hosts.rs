@@ -1,4 +1,4 @@
-//! Settings that the host does not allow: a read-only path, and an address that no interface has.
+//! Tests settings that the host does not allow: a read-only path, and an address that no interface has.
 
 use std::process::Command;
 
@@ -7,7 +7,8 @@ use crate::support::captured::CapturedProcess;
 use crate::support::peers::skip;
 use crate::support::server::{Launch, decklog_program};
 
-/// The server gets a network with only loopback, and the read-only folder `closed`, as under `ProtectSystem=strict`.
+/// Sets up a network with only loopback and a read-only directory `closed`, as under `ProtectSystem=strict`, and then
+/// runs its arguments.
 const SCRIPT: &str =
     r#"ip link set lo up && mkdir -p closed && mount -t tmpfs -o ro tmpfs closed && exec "$@""#;
 

@@ -1,4 +1,4 @@
-//! Member and cluster ids: etcd computes the same ones, and the data directory keeps them.
+//! Tests that member and cluster IDs match those that etcd computes, and persist in the data directory.
 
 use decklog::wire::etcdserverpb::MemberListRequest;
 use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
@@ -9,7 +9,7 @@ use crate::support::peers::peer_or_skip;
 use crate::support::ports::free_port;
 use crate::support::server::{Launch, Server, decklog_program};
 
-/// The cluster id and member id from an answer's header. The member list must have the same id.
+/// Returns the cluster ID and member ID from a response header, and checks that the member list has only that member.
 async fn ids_of(server: &Server) -> (u64, u64) {
     let mut cluster = ClusterClient::new(server.channel.clone());
     let list =
@@ -31,7 +31,7 @@ async fn ids_match_etcd() {
     for (urls, flags) in [
         (&urls[..1], vec![]),
         (&urls[..1], vec!["--name=other-name"]),
-        // Prevents this bug: a scheme in capitals led to another id.
+        // Regression test: an uppercase URL scheme produced a different ID.
         (&capitals[..], vec![]),
         (&urls[..1], vec!["--initial-cluster-token=another"]),
         // The URLs are sorted before they are hashed.
@@ -55,7 +55,7 @@ async fn ids_match_etcd() {
     assert_eq!(seen.len(), 3, "only the token and the URLs change the ids: {seen:?}");
 }
 
-/// Describes a member with these peer URLs.
+/// Prepares a member with the peer URLs `urls`. The flags in `first` precede `flags`.
 fn launch(binary: &std::path::Path, urls: &[String], flags: &[&str], first: &[&str]) -> Launch {
     let mut launch = Launch::new(binary, first);
     launch.more_flags.extend(flags.iter().map(ToString::to_string));
@@ -69,7 +69,7 @@ fn launch(binary: &std::path::Path, urls: &[String], flags: &[&str], first: &[&s
     launch
 }
 
-/// As in etcd, flags for the first start have no effect later.
+/// As in etcd, bootstrap flags have no effect on a restart.
 #[tokio::test]
 async fn a_restart_ignores_initial_flags() {
     let test = "a_restart_ignores_initial_flags";

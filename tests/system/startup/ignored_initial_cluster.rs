@@ -1,4 +1,5 @@
-//! A member that once ran alone says that it ignores a list with other members. Ordinary restarts are silent.
+//! Tests that a member that was bootstrapped alone warns when it ignores an `--initial-cluster` that lists other
+//! members. Ordinary restarts must not warn.
 
 use std::fs;
 use std::process::Command;
@@ -23,7 +24,8 @@ fn ctl(url: &str, words: &str) -> String {
     decklog(&format!("ctl --dial-timeout=50s --command-timeout=50s --endpoints={url} {words}"))
 }
 
-/// Three members that have each run alone, and now have a list of all three. The first one has the key `first`.
+/// Bootstraps three members as separate clusters, and restarts each with an `--initial-cluster` that lists all three.
+/// Only member 0 has the key `first`. Returns the members and that list.
 async fn forked_cluster() -> (Cluster, String) {
     let mut cluster = Cluster::prepare(3, Options::default(), |_, _| ()).await;
     let list: Vec<_> = (0..3).map(|member| format!("m{member}={}", cluster.peer_url(member))).collect();
@@ -100,7 +102,7 @@ async fn a_snapshot_takes_the_keys_of_a_lone_member_to_the_listed_cluster() {
 #[tokio::test]
 async fn a_single_member_is_silent_unless_the_list_has_other_members() {
     let mut launch = Server::start(decklog_program(), &[]).await.stop().await;
-    // The second list is the default. etcd does not read the third one either.
+    // An empty list selects the default. The last list is malformed, but etcd also ignores it on a restart.
     for list in [format!("one={}", launch.peer_url()), String::new(), "a,b".to_owned()] {
         launch.more_flags = vec![format!("--initial-cluster={list}")];
         launch = Server::launch(launch).await.stop().await;
@@ -116,7 +118,7 @@ async fn a_cluster_that_has_grown_or_shrunk_is_silent() {
     let (added, url) = cluster.prepare_member().await;
     let list = format!("--initial-cluster=m0={},m1={url}", cluster.peer_url(0));
     add_member(&cluster, 0, &url, true).await.expect("the learner is added");
-    // The small files may not have the learner yet, but the log has.
+    // After the kill, the metadata files may not list the learner yet, but the WAL does.
     cluster.kill(0);
     cluster.add_flags(0, &[&list]);
     cluster.launch(0).await;

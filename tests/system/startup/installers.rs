@@ -16,7 +16,7 @@ use crate::support::until::wait_for_sync;
 use crate::tls;
 
 const INSTALLERS: &str = include_str!("installers.txt");
-/// Flags of etcd 3.6, with their names in the etcd of the tests.
+/// etcd 3.6 flags, each with its name in etcd 3.5, which the tests run.
 const IN_3_5: [(&str, &str); 3] = [
     ("--feature-gates=InitialCorruptCheck", "--experimental-initial-corrupt-check"),
     ("--feature-gates=CompactHashCheck", "--experimental-compact-hash-check-enabled"),
@@ -57,7 +57,7 @@ impl Node {
         if binary != decklog_program() {
             settings = IN_3_5.iter().fold(settings, |text, (new, old)| text.replace(new, old));
         }
-        // This is how k0s tells that a node has joined.
+        // k0s uses the existence of `member/snap/db` to detect that a node has already joined.
         let left_out = if dir.join("data/member/snap/db").exists() { "first:" } else { "later:" };
         let lines = settings.lines().filter(|line| !line.starts_with(left_out) && !line.starts_with('#'));
         let mut command = Command::new(binary);
@@ -114,7 +114,8 @@ impl Node {
     }
 }
 
-/// Each program founds a cluster. Decklog then continues it, which is a move or a restart.
+/// etcd and Decklog each bootstrap a cluster. Decklog then starts on that data, which is a migration or a restart,
+/// respectively.
 #[tokio::test]
 async fn installers_get_the_same_member_as_from_etcd() {
     let Some(etcd) = peer_or_skip("installers_get_the_same_member_as_from_etcd", "etcd") else { return };

@@ -1,4 +1,4 @@
-//! The output of a server: format, level and outputs of the log, messages to systemd, `--version` and `--help`.
+//! Tests a server's output: the log format, level and destinations, systemd notifications, `--version` and `--help`.
 
 use std::fs;
 use std::os::unix::net::UnixDatagram;
@@ -66,7 +66,7 @@ async fn log_level_filters_lines() {
     assert!(!log_of(&["--log-level=info"]).await.contains("\"level\":\"debug\""));
 }
 
-/// In these tests, stdout and stderr go to one file.
+/// The test harness sends the server's stdout and stderr to one file.
 #[tokio::test]
 async fn every_output_gets_all_lines() {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -83,7 +83,7 @@ async fn every_output_gets_all_lines() {
     assert!(log_of(&["--log-outputs=stdout"]).await.contains(READY));
 }
 
-/// The log goes only to a file, and the error of a failed start also to stderr.
+/// Even if log output goes only to a file, a startup error is also printed on stderr.
 #[tokio::test]
 async fn a_failed_startup_is_logged_and_printed() {
     let server = Server::start(decklog_program(), &[]).await;
@@ -152,7 +152,7 @@ async fn systemd_is_notified_when_ready() {
         launch.variables.push(("NOTIFY_SOCKET".into(), path));
         let server = Server::launch(launch).await;
         let messages = notifications_until(&socket, "READY");
-        // The status line of the start must not outlast it.
+        // The startup status line must be cleared before the server reports that it is ready.
         assert!(messages.ends_with(&["STATUS=".to_owned(), "READY=1".to_owned()]), "{messages:?}");
         server.stop().await;
     }
@@ -210,7 +210,7 @@ fn version_output_matches_etcd() {
     }
 }
 
-/// Prevents this bug: the help of each tool described the whole project.
+/// Regression test: the help of each tool described the whole project.
 #[test]
 fn help_of_each_tool_describes_it() {
     let dir = tempfile::tempdir().expect("a temporary folder");

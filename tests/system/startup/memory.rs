@@ -1,4 +1,4 @@
-//! The default memory limit.
+//! Tests how the default memory limit is detected.
 
 use std::fs;
 use std::process::Command;

@@ -1,5 +1,6 @@
-//! Invalid configurations end with exit code 1 and one line on stderr with the error and its remedy. No file changes.
-//! Real etcd gets the same mistakes, because Decklog uses etcd's error texts where they exist.
+//! Tests that an invalid configuration causes exit code 1 and one line on stderr with the error and its remedy, and
+//! changes no file. Real etcd is run with the same mistakes, because Decklog uses etcd's error messages where they
+//! exist.
 
 mod mistakes;
 
@@ -79,7 +80,7 @@ fn joining_needs_the_url_of_a_member() {
     assert!(list_names(dir.path()).is_empty(), "the server has created files");
 }
 
-/// The same URLs are invalid in flags and in requests that add or update a member.
+/// A URL that is invalid in a flag is also invalid in a request that adds or updates a member.
 #[tokio::test]
 async fn member_add_refuses_invalid_urls() {
     let test = "member_add_refuses_invalid_urls";
@@ -122,8 +123,8 @@ fn config_error(flag: &str) -> String {
     }
 }
 
-/// A single member can share one address between clients and peers. Prevents this bug: in a cluster, it waited for
-/// members that could not reach it.
+/// A single member can share one address between clients and peers, but a member of a larger cluster cannot. Regression
+/// test: such a member waited for peers that could not reach it.
 #[tokio::test]
 async fn clusters_need_a_separate_peer_address() {
     let mut launch = Launch::new(decklog_program(), &[]);
@@ -137,7 +138,8 @@ async fn clusters_need_a_separate_peer_address() {
     assert!(launch.log().contains(line), "{}", launch.log());
 }
 
-/// Each limit stops the start at another point. Prevents this bug: the server panicked after some threads were ready.
+/// Each file descriptor limit makes startup fail at a different point. Regression test: the server panicked if it
+/// failed after some threads were ready.
 #[test]
 fn the_file_limit_error_is_one_line() {
     for files in 5..=22 {

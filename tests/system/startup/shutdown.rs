@@ -1,5 +1,5 @@
-//! Signals: open requests finish, streams end, and connections close. The store is flushed, so that the next start
-//! replays nothing.
+//! Tests shutdown on a signal: in-flight requests finish, and streams and connections close. The store is flushed, so
+//! that a restart has nothing to replay.
 
 use std::io::Read;
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ use crate::support::until::until;
 
 const PUTS_STARTED: &str =
     "grpc_server_started_total{grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}";
-/// The longest time for a stop that has to wait for nothing. Clients would not notice it.
+/// The time limit for a shutdown that has nothing to wait for. Clients would not notice a pause this short.
 const MAX_IDLE_SHUTDOWN: Duration = Duration::from_millis(1500);
 
 fn put(key: &str, value: &str) -> PutRequest {
@@ -43,7 +43,7 @@ async fn value_of(server: &Server, key: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&pair.value).into_owned())
 }
 
-/// The last entry in the log and the last entry in the store, from the output of `inspect`.
+/// Returns the index of the last entry in the WAL and in the store, according to `decklog inspect`.
 fn last_wal_and_store_index(launch: &Launch) -> (u64, u64) {
     let text = launch.inspect();
     let number =
@@ -97,7 +97,7 @@ async fn a_signal_stops_a_blocked_startup() {
     Server::launch(launch).await.stop().await;
 }
 
-/// The signal comes before the message of a put.
+/// The signal arrives after a put call has started, but before its request message is sent.
 #[tokio::test]
 async fn an_open_request_finishes_before_shutdown() {
     let server = Server::start(decklog_program(), &[]).await;
@@ -168,7 +168,7 @@ async fn open_streams_do_not_delay_the_stop() {
     println!("stopped after {:?}", started.elapsed());
     assert_eq!(status.code(), Some(0), "{}", launch.log());
     assert!(started.elapsed() < MAX_IDLE_SHUTDOWN, "{:?}", started.elapsed());
-    // After an end without an error, etcd's Go client would close the watch instead of retrying.
+    // If a watch stream closed without an error, etcd's Go client would close the watch instead of retrying.
     let stopped = Some(Err((Code::Unavailable, "etcdserver: server stopped".to_owned())));
     assert_eq!(ends, [(); 3].map(|()| stopped.clone()));
     drop((sender, renewal_sender));
@@ -178,7 +178,8 @@ fn error_only<T>(result: Result<T, Status>) -> Result<(), (Code, String)> {
     result.map(drop).map_err(|status| (status.code(), status.message().to_owned()))
 }
 
-/// The connections have sent nothing, half a request, or a request that is already answered.
+/// The connections have sent nothing, half a request, only the HTTP/2 preface, or a request that already got its
+/// response.
 #[tokio::test]
 async fn idle_connections_do_not_delay_the_stop() {
     use std::io::Write;

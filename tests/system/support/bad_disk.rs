@@ -1,5 +1,5 @@
-//! Controls `crash/bad_disk.c`, which lists the faults. Test and server communicate through files in a `folder`, so each
-//! server that is to have its own faults needs its own folder.
+//! Injects disk faults through `crash/bad_disk.c`, which lists them. The test and the server communicate through files
+//! in a directory, so servers with separate faults need separate directories.
 
 use std::ffi::OsString;
 use std::fs;
@@ -8,12 +8,14 @@ use std::path::Path;
 
 const LINK: &str = "fault";
 
-/// The variables for a server that loads the compiled `library`. Its disk works until `begin`.
+/// Returns the environment variables that make a server load the compiled `library`. Its disk works until `inject` is
+/// called.
 pub fn variables(library: &Path, directory: &Path) -> Vec<(OsString, OsString)> {
     vec![("LD_PRELOAD".into(), library.into()), ("DECKLOG_BAD_DISK".into(), directory.join(LINK).into())]
 }
 
-/// Gives the fault to `place` and all files below it. `place` is relative to `folder`, and may contain `*`.
+/// Starts `fault` for the paths that match `pattern`, and all files below them. `pattern` is relative to `directory`,
+/// and may contain `*`.
 pub fn inject(directory: &Path, fault: &str, pattern: &str) {
     let lines = format!("{fault}\n{0}\n{0}/*", directory.join(pattern).display());
     symlink(lines, directory.join(LINK)).expect("the disk has no other fault");

@@ -1,7 +1,7 @@
-//! Creates files that a test then runs.
+//! Creates executable files for tests to run.
 //!
-//! Linux refuses to run a file that is open for writing. A child of another test shares the open files of this process
-//! for a moment, so only other processes may write a program.
+//! Linux refuses to run a file that is open for writing. A child process of another test briefly inherits the open
+//! files of this process, so executables must be written by a separate process.
 
 use std::fs;
 use std::path::Path;

@@ -60,7 +60,7 @@ impl CapturedProcess {
         Self { process: Process(child), stdin, stdout, stderr }
     }
 
-    /// Runs a program to its end with `input` on stdin.
+    /// Runs a command to completion with `input` on stdin.
     ///
     /// # Errors
     /// Returns the output so far when the process has not ended within `limit`.
@@ -122,7 +122,8 @@ impl CapturedProcess {
         self.wait_for_end(limit)
     }
 
-    /// Waits for the process to end while stdin stays open. A signal ends it, not the end of its input.
+    /// Waits for the process to exit while stdin stays open, for tests in which a signal must stop it rather than the
+    /// end of its input.
     ///
     /// # Errors
     /// Returns the output so far when the process has not ended within `limit`.

@@ -11,7 +11,7 @@ use rcgen::{
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// A CA, with its certificate in `ca.crt` of its folder.
+/// A certificate authority, whose certificate is `ca.crt` in its directory.
 pub struct Authority {
     directory: PathBuf,
     issuer: Issuer<'static, KeyPair>,
@@ -21,7 +21,7 @@ pub struct Authority {
 pub struct CertificateOptions<'a> {
     pub hosts: &'a [&'a str],
     pub usages: &'a [ExtendedKeyUsagePurpose],
-    /// Days from now.
+    /// The start of the validity period, in days from now. `to` is its end.
     pub from: i32,
     pub to: i32,
     pub serial: u64,

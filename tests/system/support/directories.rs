@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Copies a folder with its contents.
+/// Copies a directory recursively.
 pub fn copy_tree(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("the folder can be created");
     for entry in fs::read_dir(from).expect("the folder can be listed") {
@@ -17,7 +17,7 @@ pub fn copy_tree(from: &Path, to: &Path) {
     }
 }
 
-/// The folder of sled's files in a data directory. Each start gives it another name.
+/// Returns the directory of sled's current files within a data directory. Its name changes at each startup.
 pub fn live_database(data: &Path) -> PathBuf {
     let current =
         fs::read_to_string(data.join("member/store/CURRENT")).expect("the store names its database");

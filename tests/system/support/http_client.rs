@@ -6,7 +6,7 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// An answer with its header names in lower case.
+/// An HTTP response, with its header names in lower case.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpResponse {
     pub status: u16,
@@ -45,20 +45,20 @@ pub fn post(port: u16, path: &str, body: &str) -> HttpResponse {
     raw(port, request.as_bytes()).unwrap_or_else(|error| panic!("POST {path} on port {port}: {error}"))
 }
 
-/// Sends bytes and reads an answer until the server closes the connection.
+/// Sends raw bytes, and reads the response until the server closes the connection.
 ///
 /// # Errors
-/// Fails when the connection breaks or the answer is not HTTP.
+/// Fails when the connection breaks or the response is not HTTP.
 pub fn raw(port: u16, request: &[u8]) -> io::Result<HttpResponse> {
     let mut stream = connect(port);
     stream.write_all(request)?;
     read(&mut stream)
 }
 
-/// Reads an answer until the server closes the connection.
+/// Reads a response until the server closes the connection.
 ///
 /// # Errors
-/// Fails when the connection breaks or the answer is not HTTP.
+/// Fails when the connection breaks or the response is not HTTP.
 pub fn read(stream: &mut TcpStream) -> io::Result<HttpResponse> {
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes)?;

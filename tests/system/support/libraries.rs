@@ -5,7 +5,7 @@ use std::process::Command;
 
 pub use crate::support::peers::skip;
 
-/// Compiles `name`.c into `folder`. Without a compiler, `test` is skipped.
+/// Compiles `name`.c into `directory`. Without a compiler, `test` is skipped.
 ///
 /// # Panics
 /// `DECKLOG_REQUIRE_PEERS=1` forbids the skip, so that the gate cannot pass without a compiler.

@@ -10,7 +10,8 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/limited
 
 /// Puts the server into a cgroup. If this process may not create one, the server only gets the flag for its memory.
 pub fn limit(launch: &mut Launch) {
-    // Unoptimized code needs several times the CPU. Another build than that of the tests counts as optimized.
+    // Unoptimized code needs several times the CPU, so it gets no CPU limit. A binary from `DECKLOG_PROGRAM` counts as
+    // optimized.
     let is_optimized = env!("DECKLOG_OPT_LEVEL") != "0" || std::env::var_os("DECKLOG_PROGRAM").is_some();
     let cpu_percent = if is_optimized { 50 } else { 0 };
     let limits = [("LIMITED_MIB", MEMORY_BYTES >> 20), ("LIMITED_CPU_PERCENT", cpu_percent)];

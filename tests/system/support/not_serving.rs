@@ -1,4 +1,4 @@
-//! Checks what clients and probes see at a member that starts or is sick.
+//! Checks what clients and probes see from a member that is not serving, because it is starting or unhealthy.
 
 use std::io::{Read, Write};
 
@@ -6,6 +6,7 @@ use super::http_client::{connect, get};
 
 const HTTP2_PREFACE: &str = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
+/// Checks that the member closes client connections without a response, but still responds to probes and `/metrics`.
 /// Returns the body of `/readyz`.
 pub fn assert_not_serving(port: u16) -> String {
     let call = |line: &str| format!("{line} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 2\r\n\r\n{{}}");

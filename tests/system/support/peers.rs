@@ -1,6 +1,6 @@
-//! Finds programs that tests need, such as etcdctl, and reports the tests that are skipped.
+//! Finds the external tools that tests need (called *peers* here), such as etcdctl, and reports skipped tests.
 //!
-//! - `DECKLOG_PEERS` is the directory into which `tests/support/fetch.sh` installs the programs.
+//! - `DECKLOG_PEERS` is the directory into which `tests/support/fetch.sh` installs the tools.
 //! - `DECKLOG_SKIPS` names a file that gets a line for each skip, because cargo-nextest hides the output of passed tests.
 //! - `DECKLOG_REQUIRE_PEERS=1` makes a test fail if it lacks something that the gate can provide on every machine.
 
@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-/// Prefixes of the programs that can only be fetched with micromamba.
+/// Name prefixes of the tools that can only be fetched with micromamba.
 const FROM_CONDA: [&str; 4] = ["coredns", "grpcurl", "kube", "weed"];
 
 /// `$DECKLOG_PEERS`, with the same default as in `tests/support/fetch.sh`.
@@ -19,7 +19,8 @@ pub fn peers_directory() -> PathBuf {
     path_in("DECKLOG_PEERS").unwrap_or_else(|| cache().join("decklog/peers"))
 }
 
-/// Finds the program `name` in `$DECKLOG_PEERS`, in its directory `bin`, or in `PATH`. Without it, `test` is skipped.
+/// Finds the binary `name` in `$DECKLOG_PEERS`, in `$DECKLOG_PEERS/bin`, or in `PATH`. If it is missing, `test` is
+/// skipped.
 pub fn peer_or_skip(test: &str, name: &str) -> Option<PathBuf> {
     let (peers, path) = (peers_directory(), env::var_os("PATH").unwrap_or_default());
     let directories = [peers.clone(), peers.join("bin")].into_iter().chain(env::split_paths(&path));
@@ -55,7 +56,7 @@ pub fn skip_on_this_machine(test: &str, reason: &str) {
     }
 }
 
-/// An empty variable counts as unset, as in the scripts.
+/// Reads a path from an environment variable. An empty variable counts as unset, as in the shell scripts.
 fn path_in(variable: &str) -> Option<PathBuf> {
     env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from)
 }

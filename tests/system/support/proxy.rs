@@ -15,7 +15,7 @@ pub struct Proxy {
     pub process: Process,
     pub port: u16,
     args: Vec<String>,
-    /// The working directory, with the log.
+    /// The working directory, which holds the log output.
     pub directory: TempDir,
 }
 
@@ -28,7 +28,8 @@ impl Proxy {
         Self::start("gateway", endpoints, flags).await
     }
 
-    /// With TLS on both sides. Clients see the certificate `server`, and members a new one without a name.
+    /// Starts a gRPC proxy with TLS on both sides. Clients see the certificate `server`, and members see a new one
+    /// without a Common Name.
     pub async fn grpc_with_tls(endpoints: &[String], authority: &Authority, flags: &[&str]) -> Self {
         authority.sign("", &CertificateOptions::default());
         let files = [
@@ -75,7 +76,7 @@ impl Proxy {
     }
 }
 
-/// Waits for the lines that scripts wait for.
+/// Starts the proxy, and waits for the log line by which scripts detect that it is ready.
 async fn launch(args: &[String], directory: &TempDir) -> Process {
     let path = directory.path().join("log");
     let mut command = Command::new(decklog_program());

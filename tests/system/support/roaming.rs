@@ -1,5 +1,5 @@
-//! A client with all endpoints, which continues at the next member only where etcd's Go client does. Each of its calls
-//! begins at the first endpoint, so a test puts the member with the fault there.
+//! A client with all endpoints, which fails over to the next member only where etcd's Go client does. Each call starts
+//! at the first endpoint, so tests put the faulty member there.
 
 use std::error::Error;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::support::until::{LIMIT, wait_for};
 
 /// The key that the client writes and watches. Its value is empty.
 pub const KEY: &str = "roaming";
-/// After this time, the calls are made again. They may wait at a member that is not sick yet.
+/// After this time, the calls are retried. They may block on a member that does not yet consider itself unhealthy.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub struct RoamingClient {
@@ -72,7 +72,7 @@ impl RoamingClient {
         }
     }
 
-    /// Returns the revision.
+    /// Puts a value of `bytes` bytes, and returns the revision.
     pub async fn put(&self, key: &'static str, bytes: usize) -> Result<i64, Status> {
         let put = pb::PutRequest { key: key.into(), value: vec![7; bytes].into(), ..Default::default() };
         let call = async |channel| KvClient::new(channel).put(put.clone()).await;
@@ -90,7 +90,7 @@ impl RoamingClient {
         let read = async |channel| KvClient::new(channel).range(range.clone()).await;
         let found = try_endpoints(&self.endpoints, is_retryable_read, read).await?.into_inner();
         assert!(found.header.expect("a header").revision >= revision, "the read is stale");
-        // The answer for an unknown lease takes the same way through the leader.
+        // Renewing an unknown lease goes through the leader like any other renewal.
         let renew = async |channel| {
             let renewals = once(pb::LeaseKeepAliveRequest { id: i64::MAX });
             LeaseClient::new(channel).lease_keep_alive(renewals).await?.into_inner().message().await
@@ -121,7 +121,8 @@ async fn try_endpoints<T>(
     Err(Status::unavailable("all endpoints have refused the call"))
 }
 
-/// Only the errors of a connection have a source. The Go client leaves out an endpoint to which it has none.
+/// Checks for a connection error, the only kind that has a source. The Go client skips endpoints that it is not
+/// connected to.
 fn is_disconnected(status: &Status) -> bool {
     status.source().is_some()
 }

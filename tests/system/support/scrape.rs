@@ -29,7 +29,7 @@ impl MeasuredServer {
         Self::start(decklog_program(), more_flags).await
     }
 
-    /// The answer to a GET request, with its headers.
+    /// Sends a GET request to the metrics port, and returns the response with its headers.
     pub async fn get(&self, path: &str) -> String {
         let mut stream = TcpStream::connect(&self.address).await.expect("the server listens");
         let request = format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", self.address);
@@ -117,7 +117,7 @@ impl Scrape {
         self.find(name, labels).unwrap_or_else(|| panic!("there is no {name} with {labels:?}"))
     }
 
-    /// Like `value`, or `None` when the series does not exist.
+    /// Returns the value of the series with exactly these labels, or `None` if it does not exist.
     pub fn find(&self, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
         find(&self.metrics.get(name)?.series, labels)
     }

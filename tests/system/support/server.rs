@@ -1,5 +1,5 @@
-//! Runs Decklog, or any other program with etcd's flags, on free loopback ports. Dropping a server ends its process.
-//! A stopped server can start again on its data.
+//! Runs Decklog, or any other binary that accepts etcd's flags, on free loopback ports. Dropping a server kills its
+//! process. A stopped server can restart on its data.
 
 #[expect(dead_code, reason = "the benches use the rest")]
 #[path = "../../support/launch.rs"]
@@ -51,7 +51,7 @@ impl Process {
 }
 
 impl Server {
-    /// Starts `program` with `more_flags` after the usual ones, and waits until it has a leader.
+    /// Starts `binary` with `more_flags` after the default ones, and waits until it has a leader.
     /// Panics with the server's log after the time limit.
     pub async fn start(binary: &Path, more_flags: &[&str]) -> Self {
         Self::launch(Launch::new(binary, more_flags)).await
@@ -92,7 +92,7 @@ impl Server {
     /// Waits until the log contains `text`. Returns false when the server ends first.
     pub async fn wait_for_log(&mut self, text: &str) -> bool {
         let result = wait_for_sync(|| {
-            // In this order, the check of the log includes the last lines before the end.
+            // Check for an exit first, so that the log that is read next includes the last lines before the exit.
             let has_ended = self.process.status().is_some();
             let has_text = self.launch.log().contains(text);
             (has_text || has_ended).then_some(has_text)
@@ -112,7 +112,7 @@ impl Server {
         self.process.signal(name);
     }
 
-    /// Ends the server like a crash. Data that it has written to the operating system stays.
+    /// Kills the server. Data that it has written to the operating system survives.
     pub fn kill(self) -> Launch {
         self.launch
     }

@@ -51,7 +51,7 @@ impl SmallDisk {
         )
     }
 
-    /// Shows the folder `below` through FUSE, which has neither holes nor allocations.
+    /// Mounts the directory `below` at `path` through FUSE, which supports neither holes nor preallocation.
     pub fn fuse_over(below: &Path, path: &Path) -> Option<Self> {
         Self::mount_by("FUSE", path, &mut [Command::new("bindfs").args([below, path])])
     }
@@ -80,7 +80,7 @@ impl SmallDisk {
         while file.write_all(&block).is_ok() {}
     }
 
-    /// Like `fill`, but these bytes stay free.
+    /// Fills the disk with an unrelated file, but leaves `bytes` free.
     pub fn fill_except(&self, bytes: u64) {
         self.fill();
         let file = File::options().write(true).open(self.foreign_file()).expect("the file exists");

@@ -1,4 +1,4 @@
-//! Transfers of the leadership that a test repeats until they succeed.
+//! Makes one attempt at a leadership transfer, for tests that retry until it succeeds.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-/// Raft gives up a transfer after an election timeout. As in etcd, the call then waits until its caller gives up, too.
+/// Raft abandons a transfer after an election timeout. As in etcd, the call then blocks until the caller's deadline.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn try_transfer(leader: Channel, target_id: u64) -> Result<(), Status> {

@@ -6,12 +6,12 @@ use std::time::Duration;
 pub const LIMIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Polls until `look` returns a value. Returns `None` after the time limit.
+/// Polls until `probe` returns a value. Returns `None` after `LIMIT`.
 pub async fn wait_for<T>(probe: impl AsyncFnMut() -> Option<T>) -> Option<T> {
     wait_for_within(LIMIT, probe).await
 }
 
-/// Like `wait_for`, with another time limit.
+/// Polls until `probe` returns a value. Returns `None` after `limit`.
 pub async fn wait_for_within<T>(limit: Duration, mut probe: impl AsyncFnMut() -> Option<T>) -> Option<T> {
     let mut polls = tokio::time::interval(POLL_INTERVAL);
     let polling = async {
@@ -25,7 +25,8 @@ pub async fn wait_for_within<T>(limit: Duration, mut probe: impl AsyncFnMut() ->
     tokio::time::timeout(limit, polling).await.ok()
 }
 
-/// Like `wait_for` for a synchronous `look`. The future is `Send`, so that a spawned task can await it.
+/// Polls until the synchronous `probe` returns a value. Returns `None` after `LIMIT`. The future is `Send`, so that a
+/// spawned task can await it.
 pub async fn wait_for_sync<T>(mut probe: impl FnMut() -> Option<T>) -> Option<T> {
     let mut polls = tokio::time::interval(POLL_INTERVAL);
     let polling = async {
@@ -44,7 +45,7 @@ pub async fn until(condition: &str, holds: impl AsyncFnMut() -> bool) {
     until_within(LIMIT, condition, holds).await;
 }
 
-/// Like `until`, with another time limit.
+/// Polls until the condition holds. Panics with its description after `limit`.
 pub async fn until_within(limit: Duration, condition: &str, mut holds: impl AsyncFnMut() -> bool) {
     let result = wait_for_within(limit, async || holds().await.then_some(())).await;
     assert!(result.is_some(), "the time limit passed before this: {condition}");

@@ -1,4 +1,4 @@
-//! Self-signed certificates of `--auto-tls`, and etcdctl with TLS.
+//! Tests the self-signed certificates of `--auto-tls`, and etcdctl with TLS.
 
 use std::fs;
 use std::process::Command;
@@ -50,6 +50,6 @@ async fn etcdctl_works_with_tls() {
     assert_eq!(run(&["put", "a", "b"]), "OK\n");
     assert_eq!(run(&["get", "a"]), "a\nb\n");
     run(&["compact", "2"]);
-    // The log names the client of an administrative request.
+    // The log line of an administrative request includes the client's Common Name.
     assert!(server.launch.log().contains(r#"(\"client\")"#), "{}", server.launch.log());
 }

@@ -1,4 +1,5 @@
-//! Files, flags and clients that people bring from etcd. They work, or the log names cause and remedy.
+//! Tests TLS files, flags and clients that users bring from etcd. Each must either work, or cause a message with the
+//! cause and the remedy.
 
 use std::fs;
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
-/// Runs openssl in a folder. Returns its output, also if it fails.
+/// Runs openssl in `dir`. Returns its stdout, even if it fails.
 fn openssl(dir: &str, args: &str) -> String {
     let mut command = Command::new("openssl");
     let output = CapturedProcess::run(command.current_dir(dir).args(args.split(' ')), "", LIMIT);
@@ -23,7 +24,7 @@ fn decklog_and_etcd(test: &str) -> impl Iterator<Item = PathBuf> {
     [Some(decklog_program().to_owned()), peer_or_skip(test, "etcd")].into_iter().flatten()
 }
 
-/// The reason why Decklog does not start.
+/// Starts Decklog, checks that it exits with code 1, and returns its stderr.
 fn startup_error(launch: &Launch) -> String {
     let output = CapturedProcess::run(Command::new(decklog_program()).args(launch.args()), "", LIMIT);
     let output = output.expect("the server ends in time");
@@ -31,7 +32,8 @@ fn startup_error(launch: &Launch) -> String {
     output.stderr_text()
 }
 
-/// OpenSSL 3.0 makes version 1 if no extension is given. Later ones make version 3 without names.
+/// If no extension is given, OpenSSL 3.0 creates an X.509 version 1 certificate. Later releases create version 3
+/// without alternative names.
 #[tokio::test]
 async fn certificates_without_extensions_work_on_both_ends() {
     let (_dir, authority) = authority();
@@ -45,7 +47,7 @@ async fn certificates_without_extensions_work_on_both_ends() {
             with_tls(&binary, &authority, &[&format!("--trusted-ca-file={}", authority.file("ca.crt"))]);
         let _server = Server::launch(launch).await;
         let tls = client_tls(&authority, "server");
-        // As in Go, a server without alternative names is for no host.
+        // As in Go, a server certificate without alternative names is valid for no host.
         let refused = get(&url, &tls).await.expect_err("the host is not in the certificate");
         assert!(refused.contains("not valid for name \"127.0.0.1\""), "{refused}");
         let tls = TlsArguments { insecure_skip_tls_verify: true, ..tls };
@@ -84,7 +86,7 @@ async fn tokens_are_signed_with_a_mislabelled_key() {
     let sec1 = openssl(&authority.file(""), "pkey -in server.key -traditional");
     fs::write(authority.file("jwt.key"), sec1.replace("EC PRIVATE", "PRIVATE")).expect("written");
     let flag = format!("--auth-token=jwt,sign-method=ES384,priv-key={}", authority.file("jwt.key"));
-    // A server checks at its start that the key can sign.
+    // The server checks at startup that the key can sign.
     Server::start(decklog_program(), &[&flag]).await.stop().await;
 }
 
@@ -204,7 +206,7 @@ fn pem_files_with_extra_text_or_indentation_are_read() {
     );
 }
 
-/// etcd ignores such a block, so an operator may have disabled a CA in this way.
+/// etcd ignores an indented PEM block, so an operator may have indented a CA to disable it.
 #[tokio::test]
 async fn an_indented_ca_among_others_is_not_trusted() {
     let ((_dir, authority), (_other_dir, other)) = (authority(), authority());
@@ -228,7 +230,7 @@ async fn public_key_encoding_is_detected_regardless_of_the_label() {
     for text in [relabelled, openssl(&dir, "rsa -in jwt.key -RSAPublicKey_out")] {
         fs::write(authority.file("jwt.pub"), text).expect("written");
         let (private, public) = (authority.file("jwt.key"), authority.file("jwt.pub"));
-        // A server checks at its start that the public key verifies a signature.
+        // The server checks at startup that the public key verifies a signature.
         let flag = format!("--auth-token=jwt,sign-method=RS256,priv-key={private},pub-key={public}");
         Server::start(decklog_program(), &[&flag]).await.stop().await;
     }

@@ -1,4 +1,4 @@
-//! Certificate files: changes while the server runs, unusual formats, and allowed hostnames.
+//! Tests certificate files: changes while the server runs, unusual formats, and allowed hostnames.
 
 use std::fs;
 
@@ -68,7 +68,7 @@ async fn only_allowed_hostnames_are_accepted() {
     }
 }
 
-/// Users save certificates on Windows, join them in one file, use one file for everything, or confuse them.
+/// Users save certificates on Windows, concatenate them, use one file for everything, or mix up the files.
 #[tokio::test]
 async fn unusual_files_work_or_report_the_problem() {
     let (dir, authority) = authority();

@@ -1,4 +1,4 @@
-//! All listeners have the same rules for certificates, TLS versions and silent clients.
+//! Tests that all listeners have the same rules for certificates, TLS versions and silent clients.
 
 use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
@@ -43,7 +43,7 @@ fn sign_all(authority: &Authority) {
     authority.revoke(&[7, 0xabcd]);
 }
 
-/// A server that requires client certificates. Returns an https URL for each listener.
+/// Prepares a server that requires client certificates, and returns it with an https URL for each listener.
 fn with_required_certificates(binary: &std::path::Path, authority: &Authority) -> (Launch, Vec<String>) {
     let mut launch = Launch::new(binary, &[]);
     let urls: Vec<_> = LISTENERS.iter().map(|_| format!("https://127.0.0.1:{}", free_port())).collect();
@@ -80,7 +80,7 @@ async fn listeners_accept_only_valid_certificates() {
             let context = format!("{listener} of {}", binary.display());
             for name in ["client", "marked-as-ca"] {
                 let tls = client_tls(&authority, name);
-                // With separate URLs for HTTP, etcd serves only gRPC on the others.
+                // If `--listen-client-http-urls` is set, etcd serves only gRPC on `--listen-client-urls`.
                 let accepted = if *listener == LISTENERS[0] {
                     exchange(url, &tls, (WireProtocol::Http2, PREFACE)).await.map(drop)
                 } else {
@@ -113,7 +113,7 @@ async fn listeners_accept_only_valid_certificates() {
     }
 }
 
-/// In etcd, unfinished handshakes blocked all other clients until it had a deadline.
+/// In etcd, unfinished handshakes blocked all other clients until a handshake deadline was added.
 #[tokio::test]
 async fn silent_clients_do_not_block_others() {
     let (_dir, authority) = authority();
@@ -124,7 +124,7 @@ async fn silent_clients_do_not_block_others() {
     let started = Instant::now();
     get(&url, &client_tls(&authority, "client")).await.expect("the server answers");
     assert!(started.elapsed() < Duration::from_secs(5), "after {:?}", started.elapsed());
-    // They are disconnected after ten seconds.
+    // The silent clients are disconnected after ten seconds.
     let last = silent.pop().expect("there are 300");
     last.set_read_timeout(Some(LIMIT)).expect("a limit");
     let end = tokio::task::spawn_blocking(move || (&last).read(&mut [0])).await.expect("no panic");
@@ -133,7 +133,7 @@ async fn silent_clients_do_not_block_others() {
     assert!(server.launch.log().contains("did not finish the TLS handshake within 10 s"));
 }
 
-/// The server waits for a limited number of handshakes.
+/// The server limits the number of concurrent handshakes, and closes the oldest when the limit is exceeded.
 #[tokio::test]
 async fn oldest_handshake_is_closed_at_the_concurrency_limit() {
     let (_dir, authority) = authority();

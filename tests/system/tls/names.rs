@@ -1,4 +1,4 @@
-//! The callers that each port lets in, and what the log says about that.
+//! Tests which certificate names each port accepts, and the log output about these access controls.
 
 use super::{authority, client_tls, get, with_tls};
 use crate::support::certificates::CertificateOptions;

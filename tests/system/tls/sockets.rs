@@ -1,4 +1,4 @@
-//! Unix sockets, for the same listeners as in etcd.
+//! Tests Unix sockets on the same listeners as etcd supports them on.
 
 use std::os::unix::fs::FileTypeExt;
 use std::process::Command;

@@ -1,5 +1,6 @@
-//! Shows generated chains to etcd and Decklog: on the client port, on the peer port, and as a called server.
-//! Decklog accepts nothing that etcd refuses. Each server starts once, with the roots of all chains in its CA file.
+//! Presents generated certificate chains to etcd and Decklog: on the client port, on the peer port, and as the server
+//! in an outgoing connection. Decklog must accept nothing that etcd refuses. Each server starts once, with the roots of
+//! all chains in its CA file.
 
 mod chains;
 mod changes;
@@ -37,7 +38,8 @@ use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::LIMIT;
 use chains::Chain;
 
-/// The changes that only etcd accepts, and the words in Decklog's log. docs/internals/compatibility.md lists them.
+/// The certificate changes that only etcd accepts, each with the message that Decklog logs.
+/// docs/internals/compatibility.md lists these differences.
 const DIFFERENCES: [(&str, &str); 5] = [
     ("RSA 1024", WEAK_KEY),
     ("P-224", WEAK_KEY),
@@ -48,7 +50,7 @@ const DIFFERENCES: [(&str, &str); 5] = [
 const WEAK_KEY: &str = "has a weak or unknown key: use RSA with 2048";
 const POLICIES: &str = "requires validation of certificate policies";
 
-/// Both refuse these. The log names the certificate and the cause.
+/// Messages that Decklog must log for chains that etcd also refuses. The log line gives the certificate and the cause.
 const CAUSES: [&str; 7] = [
     "in its chain is not a CA",
     "in its chain has expired",
@@ -60,9 +62,9 @@ const CAUSES: [&str; 7] = [
 ];
 
 const SCENARIOS: [&str; 3] = ["the client port", "the peer port", "a called server"];
-/// etcd calls each member 20 times per second. With this many, the test hardly waits.
+/// etcd dials each peer 20 times per second. With this many peers, the test rarely waits for a connection.
 const FAKE_PEERS: usize = 16;
-/// Chains with several random changes, in addition to the systematic ones.
+/// The number of chains with several random changes, in addition to the systematic ones.
 const RANDOM_CHAINS: u64 = 100;
 
 #[tokio::test]
@@ -111,8 +113,8 @@ async fn chains_are_validated_as_in_etcd() {
     }
 }
 
-/// Writes a certificate for the servers, on the fastest curve, and `all.crt`. The gateway of etcd calls its server, so
-/// that certificate is trusted, too.
+/// Writes a server certificate on the fastest curve, and the CA file `all.crt` with the trusted certificates of all
+/// chains. `all.crt` also contains the server certificate, because etcd's gRPC gateway connects to its own server.
 fn write_files(authority: &Authority, chains: &[Chain]) {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
     let params = CertificateParams::new(["127.0.0.1".to_owned()]).expect("an address");
@@ -126,7 +128,7 @@ fn write_files(authority: &Authority, chains: &[Chain]) {
     fs::write(authority.file("all.crt"), text).expect("written");
 }
 
-/// A member with TLS on both sides, and the URLs of its two ports.
+/// Prepares a member with TLS for clients and peers, and returns it with its client and peer URLs.
 fn member(binary: &Path, authority: &Authority) -> (Launch, [String; 2]) {
     let (mut launch, client_url) = with_tls(binary, authority, &["--tls-max-version=TLS1.3"]);
     let peer_url = launch.peer_url().replace("http", "https");
@@ -136,7 +138,7 @@ fn member(binary: &Path, authority: &Authority) -> (Launch, [String; 2]) {
         format!("--initial-cluster=one={peer_url}"),
         format!("--peer-cert-file={}", authority.file("server.crt")),
         format!("--peer-key-file={}", authority.file("server.key")),
-        // The names in the chains must not be looked up.
+        // The host names in the generated certificates must not be resolved.
         "--experimental-peer-skip-client-san-verification".to_owned(),
     ]);
     for side in ["", "peer-"] {
@@ -146,12 +148,13 @@ fn member(binary: &Path, authority: &Authority) -> (Launch, [String; 2]) {
     (launch, [client_url, peer_url])
 }
 
-/// The cheapest key exchange.
+/// Returns a crypto provider that offers only X25519, the cheapest key exchange.
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider { kx_groups: vec![aws_lc_rs::kx_group::X25519], ..aws_lc_rs::default_provider() })
 }
 
-/// Whether each chain is accepted on the client port and on the peer port, and the log. The versions of TLS alternate.
+/// Presents each chain as a client certificate, alternating between TLS 1.2 and 1.3. Returns whether the client port
+/// and the peer port accept each chain, and the server's log output.
 async fn probe_ports(binary: &Path, authority: &Authority, chains: &[Chain]) -> ([Vec<bool>; 2], String) {
     let (launch, urls) = member(binary, authority);
     let server = Server::launch(launch).await;
@@ -186,7 +189,8 @@ async fn is_served(url: &str, config: ClientConfig) -> bool {
     verdict.await.is_ok()
 }
 
-/// etcd calls the other members of its cluster again and again. They are all this test.
+/// Returns whether etcd accepts each chain from a peer that it dials. The test listens on the URLs of all of etcd's
+/// peers, which etcd dials repeatedly.
 async fn probe_etcd_dialer(etcd: &Path, authority: &Authority, chains: &[Chain]) -> Vec<bool> {
     let (mut tasks, (sender, calls)) = (JoinSet::new(), mpsc::channel(1));
     let (mut launch, [_, peer_url]) = member(etcd, authority);
@@ -199,7 +203,8 @@ async fn probe_etcd_dialer(etcd: &Path, authority: &Authority, chains: &[Chain])
     present_chains(chains, calls).await
 }
 
-/// Members and tools make all their calls in this way.
+/// Returns whether `Target::connect` accepts each chain from a server. Decklog's members and tools make all their
+/// connections this way.
 async fn probe_decklog_dialer(authority: &Authority, chains: &[Chain]) -> Vec<bool> {
     let (mut tasks, (sender, calls)) = (JoinSet::new(), mpsc::channel(1));
     let target = Target::of(&listen(&mut tasks, sender).await).expect("a valid URL");
@@ -208,14 +213,14 @@ async fn probe_decklog_dialer(authority: &Authority, chains: &[Chain]) -> Vec<bo
     let tls = arguments.load().expect("the file is valid");
     tasks.spawn(async move {
         loop {
-            // The other end sees the result.
+            // The result is ignored here, because the accepting side records whether the handshake succeeded.
             drop(target.connect(&tls, WireProtocol::Members).await);
         }
     });
     present_chains(chains, calls).await
 }
 
-/// Passes on the connections to a new port. Returns its URL.
+/// Listens on a new port, and sends each accepted connection to `calls`. Returns the port's URL.
 async fn listen(tasks: &mut JoinSet<()>, calls: mpsc::Sender<TcpStream>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let url = format!("https://{}", listener.local_addr().expect("an address"));
@@ -225,7 +230,8 @@ async fn listen(tasks: &mut JoinSet<()>, calls: mpsc::Sender<TcpStream>) -> Stri
     url
 }
 
-/// Shows each chain to one caller. Returns whether it is accepted. A caller that leaves without an alert does not count.
+/// Presents each chain as the server certificate to one incoming connection, and returns whether each was accepted. If
+/// the client disconnects without a TLS alert, the chain is presented to the next connection.
 async fn present_chains(chains: &[Chain], mut calls: mpsc::Receiver<TcpStream>) -> Vec<bool> {
     let mut verdicts = Vec::new();
     for chain in chains {

@@ -1,4 +1,4 @@
-//! Clients whose user is the name in their certificate, as in etcd.
+//! Tests that a client is authenticated as the user in its certificate's Common Name, as in etcd.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,7 +12,7 @@ use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
-/// Without a certificate, before authentication is enabled.
+/// etcdctl commands that set up users and enable authentication. They run without a certificate.
 const SETUP_CALLS: [&str; 7] = [
     "user add root:secret",
     "user grant-role root root",
@@ -22,10 +22,10 @@ const SETUP_CALLS: [&str; 7] = [
     "user grant-role client part",
     "auth enable",
 ];
-/// With the certificate of `client`.
+/// etcdctl commands that run with the certificate of the user `client`.
 const CALLS: [&str; 5] =
     ["put own 1", "get own", "get other", "--user=root:secret put other 1", "--user=client:any get own"];
-/// With a certificate that names no user.
+/// etcdctl commands that run with a certificate whose Common Name is not a user.
 const CALLS_WITHOUT_PERMISSIONS: [&str; 9] = [
     "get own",
     "put own 2",
@@ -38,7 +38,8 @@ const CALLS_WITHOUT_PERMISSIONS: [&str; 9] = [
     "lease timetolive 1",
 ];
 
-/// The output of etcdctl for each call, and the gateway's status.
+/// Runs all calls against a new server. Returns etcdctl's output for each call, followed by the status of a JSON
+/// gateway request.
 async fn run_calls(binary: &Path, etcdctl: &Path) -> Vec<String> {
     let (_dir, authority) = authority();
     let flags = [format!("--trusted-ca-file={}", authority.file("ca.crt")), "--client-cert-auth".to_owned()];
@@ -65,8 +66,9 @@ async fn run_calls(binary: &Path, etcdctl: &Path) -> Vec<String> {
         assert!(run(&secure, "member list").contains("started"), "{binary:?}, {name:?}");
         assert!(run(&secure, "lease grant 60").contains("granted"), "{binary:?}, {name:?}");
     }
-    // Patroni sends this request without a token. etcd answers it only if it has no plain URL, unlike here, because its
-    // gateway then calls the server with a certificate.
+    // Patroni sends this request without a token. etcd serves it only if etcd has no plain-text URL, because its
+    // gateway then connects to the server with a certificate. This test has a plain-text URL, so only Decklog is
+    // checked.
     let list = b"POST /v3/cluster/member/list HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n{}";
     let status = exchange(&url, &client_tls(&authority, ""), (WireProtocol::Http1, list)).await;
     assert!(binary != decklog_program() || status == Ok(*b"HTTP/1.1 200"), "{status:?}");
@@ -83,7 +85,8 @@ async fn certificate_name_is_the_user() {
     let (Some(etcd), Some(etcdctl)) = (peer_or_skip(test, "etcd"), peer_or_skip(test, "etcdctl")) else {
         return;
     };
-    // The calls of etcdctl block this thread. In a join, they could stall the other side's handshake until it times out.
+    // etcdctl calls block this thread, so the two runs are sequential. Run concurrently, one could stall the other's
+    // handshake until it times out.
     let expected = run_calls(&etcd, &etcdctl).await;
     let found = run_calls(decklog_program(), &etcdctl).await;
     assert_eq!(found, expected);

@@ -1,4 +1,4 @@
-//! The requests that the v2 API must refuse.
+//! Tests which requests the v2 API must refuse.
 
 use std::process::Command;
 

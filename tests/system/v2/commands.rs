@@ -1,4 +1,5 @@
-//! The same command lines, run by etcd's v2 etcdctl and by ours, on both servers.
+//! Runs the same command lines with etcd's v2 etcdctl and with Decklog's, against both servers, and compares the
+//! results.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,7 +10,7 @@ use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::LIMIT;
 
-/// The text behind `<` is standard input.
+/// etcdctl command lines, separated by `|` or a line break. The text after `<` is standard input.
 const LINES: &str =
     "set key1 value1|get key1|-o extended set key1 a&b|-o json get key1|get missing|-o json get missing
 set key1 2 --swap-with-value other|set --swap-with-index 22 key1 2|set /d/e/f<piped|set key1|get|get /d

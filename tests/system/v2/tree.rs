@@ -1,4 +1,4 @@
-//! Expiry, waits, limits and concurrent writers.
+//! Tests the v2 key tree: expiry, watches (`wait=true`), limits and concurrent writers.
 
 use std::thread;
 
@@ -57,7 +57,7 @@ async fn streams_skip_hidden_keys_and_end_with_clients() {
     assert_eq!(body(&call(port, "GET /keys/d?wait=true&waitIndex=2"))["errorCode"], 401);
 }
 
-/// python-etcd's lock waits like this, and repeats its request after error 401.
+/// python-etcd's lock watches the holder's key from an old index, and repeats its request after error 401.
 #[tokio::test]
 async fn waits_for_unchanged_files_outlive_a_compaction() {
     let server = start().await;
@@ -75,7 +75,7 @@ async fn waits_for_unchanged_files_outlive_a_compaction() {
     assert!(read_through(&mut waiting, "\r\n\r\n").starts_with("HTTP/1.1 200"));
     call(port, "DELETE /keys/lock/holder");
     assert!(read_through(&mut waiting, "}\n").contains(r#"{"action":"delete","node":{"key":"/lock/holder""#));
-    // A client that comes after the release gets it, too.
+    // A client that starts waiting after the lock was released also gets the deletion event.
     assert_eq!(body(&call(port, wait))["node"]["modifiedIndex"], 7);
 }
 
@@ -95,7 +95,7 @@ async fn keys_that_are_not_utf8_are_refused() {
 async fn an_idle_member_reports_no_load() {
     let server = start().await;
     let port = server.launch.client_port;
-    // The end of a lease shows that many checks for expired directories have passed.
+    // Wait for a lease to expire, by which time the member has checked for expired directories many times.
     assert_eq!(http_client::post(port, "/v3/lease/grant", r#"{"TTL":1}"#).status, 200);
     until("the lease expires", async || server.metric("etcd_debugging_server_lease_expired_total") > 0.0)
         .await;
@@ -146,10 +146,10 @@ async fn concurrent_writers_keep_the_tree_consistent() {
     let queue = queue["node"]["nodes"].as_array().expect("a list");
     assert_eq!(queue.len(), WRITERS * ROUNDS);
     assert!(queue.is_sorted_by_key(|node| node["createdIndex"].as_u64()));
-    // The listing of one level skips the pages of the queue.
+    // A non-recursive listing of `/top` must skip the many keys under `/top/queue`.
     call(port, "PUT /keys/top/z value=1");
     assert_eq!(body(&call(port, "GET /keys/top"))["node"]["nodes"][1]["key"], "/top/z");
-    // The keys from `/v2/keys/x` to `/v2/keys/y`, at each revision.
+    // Check that the keys from `/v2/keys/x` to `/v2/keys/y` form a valid tree at every revision.
     let newest: u64 = call(port, "GET /keys")
         .header("x-etcd-index")
         .and_then(|index| index.parse().ok())

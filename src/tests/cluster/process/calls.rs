@@ -1,4 +1,5 @@
-//! Calls of the real `Handle`, `Leader` and expiry job, which the simulation polls itself.
+//! Async calls into the production `Handle`, `Leader` and lease expiry job. The simulation polls them itself instead of
+//! running them on an executor.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -15,31 +16,32 @@ use crate::pipeline::consensus::ConsensusError;
 use crate::state::command::{Command, MemberChange, Outcome};
 
 thread_local! {
-    /// The timeouts of a `Handle` need a runtime. It never runs, so none of them fires. Simulated clients have their own
-    /// timeouts. Pauses follow the clock of the machine.
+    /// A tokio runtime that exists only because the timeouts in `Handle` need one. It never runs, so none of those
+    /// timeouts fires. Simulated clients have their own timeouts, and delays follow the simulated machine's clock.
     static TIMERS: Runtime = Builder::new_current_thread().enable_time().build().expect("a runtime is built");
 }
 
 pub type ProposalCall = Call<Outcome>;
 pub type ReadCall = Call<()>;
-/// The TTL of a renewed lease.
+/// A lease renewal in progress. Its result is the lease's new TTL in seconds.
 pub type RenewalCall = Call<Result<i64, Status>>;
 
+/// An async call in progress, which the simulation polls with `try_recv`.
 pub struct Call<T> {
     future: Pin<Box<dyn Future<Output = Result<T, ConsensusError>>>>,
-    /// A result that came at once.
+    /// The result of the first poll, kept for `try_recv` in case the call completed immediately.
     result: Poll<Result<T, ConsensusError>>,
 }
 
 impl<T> Call<T> {
-    /// Begins the call. Its request is queued when this returns.
+    /// Starts the call by polling it once, so that its request is queued when this function returns.
     pub fn new(future: impl Future<Output = Result<T, ConsensusError>> + 'static) -> Self {
         let mut call = Self { future: Box::pin(future), result: Poll::Pending };
         call.result = call.poll();
         call
     }
 
-    /// `Closed` if the process has ended.
+    /// Polls the call. Returns `Empty` while it is pending, and `Closed` if the member's process has stopped.
     pub fn try_recv(&mut self) -> Result<Result<T, ConsensusError>, TryRecvError> {
         let early = std::mem::replace(&mut self.result, Poll::Pending);
         match if early.is_ready() { early } else { self.poll() } {
@@ -58,7 +60,8 @@ impl<T> Call<T> {
 }
 
 impl Process {
-    /// Proposes a command once. `Handle::propose` would hide its refusals from the checks.
+    /// Proposes a command without retrying. `Handle::propose` retries refused proposals, which would hide the refusals
+    /// from the simulation's checks.
     pub fn propose(&self, command: &Command) -> ProposalCall {
         let (handle, command) = (self.handle.clone(), command.clone());
         Call::new(async move { handle.submit(&command)?.outcome().await })

@@ -1,8 +1,9 @@
-//! Runs the turns of a loop, and holds a turn within a flush while the disk of the log is slow or hangs.
+//! Runs iterations of the consensus loop, and can suspend an iteration inside an fsync to simulate a slow or stalled
+//! WAL disk.
 //!
-//! Such a turn gets a thread, which blocks in `Disk::sync` as the loop of a server does. So the loop reads nothing
-//! meanwhile, sends nothing that must wait for the flush, and its status shows the stall. The simulation waits whenever
-//! that thread runs, so the seed still determines everything.
+//! A *slow iteration* runs on its own thread, which blocks in `Disk::sync` as a real server's loop would. Meanwhile,
+//! the loop reads no messages, sends nothing that must wait for the fsync, and its status shows the stall. The
+//! simulation waits whenever that thread is running, so the seed still determines every event.
 
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -16,23 +17,24 @@ use crate::pipeline::consensus::{self, Loop};
 use crate::storage::Error;
 use crate::storage::disk::{Disk, Fault, MemoryDisk};
 
-/// `false` after a clean stop.
+/// The result of one consensus loop iteration. `Ok(false)` means that the loop has shut down cleanly.
 pub type IterationResult = Result<bool, consensus::Error>;
 pub type Iteration = fn(&mut Loop) -> IterationResult;
 
 thread_local! {
-    /// On the thread of a slow turn: reports the start of a flush, and receives its end.
+    /// Channels on which a slow iteration's thread reports that an fsync has started, and waits for permission to
+    /// finish it. Unset on all other threads.
     static FLUSHES: OnceCell<(SyncSender<()>, Receiver<()>)> = const { OnceCell::new() };
 }
 
-/// The disk of the log, which may be slow or full.
+/// An in-memory WAL disk that can be full, or can block in an fsync.
 pub struct WalDisk {
     pub memory: MemoryDisk,
     pub is_full: Arc<AtomicBool>,
     pub clock: Clock,
 }
 
-/// Owns the loop, except during a slow turn.
+/// Drives a consensus loop. It owns the loop, except while a slow iteration runs on another thread.
 pub struct Runner {
     idle: Option<Box<Loop>>,
     slow_iteration: Option<SlowIteration>,
@@ -49,7 +51,7 @@ impl Runner {
         Self { idle: Some(Box::new(consensus)), slow_iteration: None }
     }
 
-    /// The loop, unless it waits for a flush.
+    /// Returns the consensus loop, or `None` while an iteration is blocked in an fsync.
     pub fn idle(&mut self) -> Option<&mut Loop> {
         self.idle.as_deref_mut()
     }
@@ -58,7 +60,8 @@ impl Runner {
         iteration(self.idle().expect("no turn is running"))
     }
 
-    /// Runs a turn until it ends, or until its first flush. Then it returns `None`, and `end_flush` continues.
+    /// Runs an iteration on its own thread until it finishes or reaches its first fsync. In the latter case, returns
+    /// `None`, and `finish_flush` resumes the iteration.
     pub fn run_slowly(&mut self, iteration: Iteration) -> Option<IterationResult> {
         let mut consensus = self.idle.take().expect("no turn is running");
         let ((started, flush_started), (flush_done, done)) = (sync_channel(1), sync_channel(1));
@@ -71,7 +74,8 @@ impl Runner {
         self.wait()
     }
 
-    /// Continues the turn until it ends, or until its next flush.
+    /// Lets the blocked fsync finish, and resumes the iteration. Returns its result, or `None` if it blocks in another
+    /// fsync.
     pub fn finish_flush(&mut self) -> Option<IterationResult> {
         let iteration = self.slow_iteration.as_ref().expect("a flush is in progress");
         iteration.flush_done.send(()).expect("the turn waits for its flush");
@@ -87,7 +91,7 @@ impl Runner {
 }
 
 impl Drop for Runner {
-    /// The machine stops within the flush.
+    /// Makes a blocked fsync fail, as if the machine had crashed during it, and joins the iteration's thread.
     fn drop(&mut self) {
         if let Some(SlowIteration { flush_done, thread, .. }) = self.slow_iteration.take() {
             drop(flush_done);
@@ -110,7 +114,8 @@ impl Disk for WalDisk {
         if !FLUSHES.with(|flushes| flushes.get().is_none_or(wait)) {
             self.memory.fail_at(0, Fault::Stop);
         }
-        // To the comparison of disks, a flush without a duration would be an unknown one.
+        // Give each fsync a non-zero duration, because the leader's comparison of disk latencies treats zero as
+        // unknown.
         self.clock.advance(Duration::from_micros(1));
         self.memory.sync(name)
     }

@@ -1,4 +1,5 @@
-//! The work of the threads beside the loop: `apply`, the store, the watch hub, and the transfer of snapshots.
+//! Runs the work that a real server does on threads other than the consensus loop: `apply`, store writes, the watch hub
+//! and snapshot transfers.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -13,28 +14,29 @@ use crate::state::command::{CommandResult, decode};
 use crate::state::members::Membership;
 use crate::tests::support::METRICS;
 
-/// A committed entry with its outcomes on one member.
+/// A committed entry, with the outcomes that its commands had on one member.
 pub struct Applied {
     pub position: LogPosition,
     pub data: Bytes,
     pub outcomes: Vec<CommandResult>,
 }
 
-/// A snapshot on its way, with its raft message.
+/// A snapshot that is being sent to a member, with the raft message that announces it.
 pub struct SnapshotInTransit {
     pub message: Message,
     pub chunks: Vec<Bytes>,
 }
 
 impl Process {
-    /// Takes the work that the loop has for `apply`. It is due at this time of the simulation.
+    /// Queues the work that the consensus loop has delivered to `apply`. The work becomes due at simulation time `due`.
     pub fn take_committed(&mut self, due: u64) {
         let mut taken = VecDeque::new();
         self.committed.take_now(&mut taken);
         self.unapplied.extend(taken.into_iter().map(|work| (due, work)));
     }
 
-    /// Does the work of `apply` in order, as far as it is due. Returns the new entries.
+    /// Does the queued `apply` work in order, stopping at the first item that is not due at `now`. Returns the newly
+    /// applied entries.
     pub fn apply_due(&mut self, now: u64) -> Vec<Applied> {
         let mut applied = Vec::new();
         while self.unapplied.front().is_some_and(|(due, _)| *due <= now) {
@@ -72,7 +74,7 @@ impl Process {
         }
     }
 
-    /// Applies entries in one turn, and records the new ones with their outcomes.
+    /// Applies `entries` as one batch. Appends those that were not applied before to `applied`, with their outcomes.
     fn apply(&mut self, entries: Vec<CommittedEntry>, applied: &mut Vec<Applied>) {
         let new = entries.iter().filter(|entry| entry.position.index > self.applied().index);
         let new: Vec<_> = new.map(|entry| (entry.position, entry.data.clone())).collect();
@@ -85,14 +87,15 @@ impl Process {
         }
     }
 
-    /// The snapshots that raft has asked to send.
+    /// Returns the snapshots that raft has requested to send since the last call.
     pub fn take_snapshots(&mut self) -> Vec<SnapshotInTransit> {
         let mut snapshots = Vec::new();
         for message in std::mem::take(&mut self.outgoing.lock().snapshots) {
             let index = message.get_snapshot().get_metadata().index;
             let capture = self.captures.remove(&message.to);
             let Some(capture) = capture.filter(|capture| capture.position().index.0 == index) else {
-                // This snapshot is already on its way.
+                // No capture matches the message, because this snapshot is already being sent. Report the extra
+                // transfer as failed.
                 self.handle.snapshot_sent(MemberId(message.to), false);
                 continue;
             };
@@ -102,7 +105,8 @@ impl Process {
         snapshots
     }
 
-    /// Receives a complete snapshot. Returns `false` while another one is being received.
+    /// Receives a complete snapshot and passes it to the consensus loop. Returns `false` if the member is still busy
+    /// with an earlier snapshot.
     pub fn receive_snapshot(&mut self, sent: &SnapshotInTransit) -> bool {
         let Ok(mut incoming) = self.importer.begin() else {
             return false;
@@ -123,7 +127,8 @@ impl Process {
         true
     }
 
-    /// Writes the merged batch to the store, and runs a slice of a compaction.
+    /// Does one step of the store thread's work: installs a received snapshot, writes the pending batch, and compacts a
+    /// few changes.
     pub fn persist(&mut self) {
         let work = self.mailbox.take_now();
         if let Some(store_swap) = work.install {
@@ -143,13 +148,14 @@ impl Process {
         self.outgoing.lock().log_read.is_some()
     }
 
-    /// Reads the segment now. The log may have renamed or reused it since the read was asked for.
+    /// Performs the read of a retained WAL segment that the consensus loop has requested for a lagging member. The WAL
+    /// may have renamed or reused the segment since the request.
     pub fn finish_log_read(&mut self) {
         let (read, result) = self.outgoing.lock().log_read.take().expect("the loop waits for a read");
         assert!(result.send(read.run()).is_ok(), "the loop has given up its read");
     }
 
-    /// Runs the hub once, as its thread does between two waits.
+    /// Runs one iteration of the watch hub.
     pub fn run_hub(&mut self, now: Instant) {
         self.hub.turn(now).expect("no fault is injected here");
     }

@@ -1,4 +1,5 @@
-//! Runs in which some members are reluctant: they have `--avoid-leading`. All checks of `simulation` apply here, too.
+//! Simulation runs in which some members have `--avoid-leading`. All checks listed in `simulation` also apply to these
+//! runs.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +11,17 @@ use super::{ELECTION_UNITS, QUIET_UNITS, SECOND, Simulation, index_of};
 use crate::pipeline::consensus::MessageType;
 use crate::tests::seeds::{cases, seed, seeds};
 
-/// The pause after an attempt, on the fastest and on the slowest clock.
+/// The cooldown after a leadership transfer attempt (600 election timeouts), as it lasts on the fastest clock.
 const MIN_COOLDOWN: u64 = 540 * ELECTION_UNITS;
+/// The cooldown after a leadership transfer attempt, as it lasts on the slowest clock.
 const MAX_COOLDOWN: u64 = 660 * ELECTION_UNITS;
 const CLUSTERS: u64 = 8;
-/// From this number on, some runs end with a choice of leaders and some without.
+/// With at least this many runs, some end with a voter that lacks `--avoid-leading`, and some end with the flag on
+/// every voter.
 const MANY_CLUSTERS: u64 = 160;
 
 impl Simulation {
-    /// Three voters with a leader, a good network and no load.
+    /// Returns a cluster of three voters that has a leader, a good network and no client load.
     fn idle_cluster(seed: u64) -> Self {
         let mut cluster = Self { has_good_network: true, is_quiet: true, ..Self::new(seed, 3, 0) };
         cluster.run_until("no leader is elected", QUIET_UNITS, |cluster| cluster.is_in_sync());
@@ -37,7 +40,7 @@ impl Simulation {
         self.leaders.last_key_value().expect("a member has led").1.0
     }
 
-    /// The three members, with the leader first.
+    /// Returns the IDs of the three members, with the leader first.
     fn ids_leader_first(&self) -> [u64; 3] {
         [2, 0, 1].map(|offset| (self.last_leader() + offset) % 3 + 1)
     }
@@ -47,7 +50,7 @@ impl Simulation {
         processes.map(|process| process.handle.status().term.0).max()
     }
 
-    /// Often enough for each comparison of disks to have a flush.
+    /// Sends a write every half second, so that each comparison of disk latencies has an fsync to measure.
     fn write_when_due(&mut self) {
         if self.now.is_multiple_of(SECOND / 2) {
             self.send_single_write();
@@ -61,7 +64,8 @@ impl Simulation {
         }
     }
 
-    /// Slows these disks for good. Returns the time until the next leader, if one comes within half a minute.
+    /// Makes the WAL disks of the members `ids` slow for the rest of the test. Returns the time until a new leader is
+    /// elected, or `None` if none is elected within 30 s.
     fn slow_down(&mut self, ids: &[u64]) -> Option<u64> {
         let terms = self.leaders.len();
         ids.iter().for_each(|id| {
@@ -73,10 +77,12 @@ impl Simulation {
         })
     }
 
-    /// After the faults, a voter without the flag leads if there is one, and the term stops rising.
+    /// Checks that, after the faults, leadership settles on a voter without `--avoid-leading` if there is one, and that
+    /// the term then stops rising.
     fn check_leadership_settles(&mut self) {
         self.has_good_network = true;
-        // Delayed messages arrive, and a crash that still waits for its call happens.
+        // Write for a while, so that delayed messages arrive and any crash that is scheduled for a later disk call
+        // happens.
         self.write_for(8 * SECOND);
         self.run_until("the members do not become equal", QUIET_UNITS, |cluster| cluster.is_in_sync());
         let has_choice = self.committed.voters().iter().any(|id| !self.avoids_leading.contains(id));
@@ -117,7 +123,8 @@ fn nothing_changes_if_all_members_have_the_flag() {
     for seed in seeds(2) {
         let [with, without] = [all_ids().collect(), [].into()].map(|avoids_leading| {
             let mut cluster = Simulation { avoids_leading, ..cluster_for_seed(seed) };
-            // The traces differ, because they include the field that reports the flag.
+            // Ignore the event hash. It differs between the runs, because it includes the message field that reports
+            // the flag.
             cluster.run();
             (cluster.now, cluster.sent, cluster.leaders, cluster.revisions)
         });
@@ -129,7 +136,7 @@ fn nothing_changes_if_all_members_have_the_flag() {
 fn a_preferred_member_that_keeps_crashing_causes_few_transfers() {
     let mut cluster = Simulation::idle_cluster(seed());
     cluster.set_avoid_leading(&[2, 3]);
-    // The times at which each member began an attempt.
+    // The times at which each member started a leadership transfer.
     let mut attempts: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
     for unit in 0..3600 * SECOND {
         if unit.is_multiple_of(20 * SECOND) {
@@ -142,7 +149,7 @@ fn a_preferred_member_that_keeps_crashing_causes_few_transfers() {
             cluster.messages.values().filter(|message| message.get_msg_type() == MessageType::MsgTimeoutNow)
         {
             let times = attempts.entry(request.from).or_default();
-            // The request is repeated during an attempt.
+            // The leader resends `MsgTimeoutNow` during one transfer, so count it as a new attempt only after a gap.
             if times.last().is_none_or(|last| cluster.now > last + 3 * ELECTION_UNITS / 2) {
                 times.push(cluster.now);
             }
@@ -180,7 +187,7 @@ fn a_fast_disk_does_not_attract_leadership_to_a_member_with_the_flag() {
     assert_eq!(with.slow_down(&slow), None);
 }
 
-/// Also those of members that join later.
+/// Returns every member ID that a run can use, including those of members that join later.
 fn all_ids() -> impl Iterator<Item = u64> {
     1..=super::operator::MAX_IDS as u64
 }

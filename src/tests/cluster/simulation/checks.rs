@@ -1,11 +1,11 @@
-//! Checks of reads, and of the end of a run.
+//! Checks of linearizable reads, and of the cluster's state at the end of a run.
 
 use super::clients::PendingRequest;
 use super::{Machine, Process, Simulation, index_of};
 use crate::wire::etcdserverpb as pb;
 
 impl Simulation {
-    /// Checks a linearizable read after its barrier.
+    /// Checks that a linearizable read is not stale, once its read barrier has completed.
     pub(super) fn check_read(&mut self, request: &PendingRequest, key: usize) {
         let Some(process) = &self.machines[request.machine].process else { return };
         self.coverage.count("read");
@@ -29,7 +29,8 @@ impl Simulation {
         self.machines.iter().filter(|machine| self.committed.members.contains_key(&machine.id.0))
     }
 
-    /// Whether all members serve and have applied everything, and one leads.
+    /// Returns whether all members are healthy and have applied every committed entry, one of them is the leader, and
+    /// no request is pending.
     pub(super) fn is_in_sync(&self) -> bool {
         let index = self.committed.index();
         let has_all = |machine: &Machine| {
@@ -41,7 +42,8 @@ impl Simulation {
         self.members().all(has_all) && self.members().any(leads) && self.requests.is_empty()
     }
 
-    /// Whether the removed members have stopped. A machine that knows no current member cannot learn of its removal.
+    /// Returns whether all removed members have stopped. A machine whose membership has no current member is exempt,
+    /// because it cannot learn of its removal.
     pub(super) fn removed_have_stopped(&self) -> bool {
         self.machines.iter().all(|machine| {
             let can_be_notified = machine.process.as_ref().is_some_and(|process| {

@@ -1,5 +1,6 @@
-//! Clients that write and read. Each answer is compared with everything that any member had applied before its request,
-//! because a reply, a read or a watch event may have shown that to a client.
+//! Simulated clients that write and read keys. Each response is checked against everything that any member had applied
+//! before the request was sent, because a reply, a read or a watch event may already have exposed that state to a
+//! client.
 
 use std::hash::Hash;
 
@@ -14,7 +15,7 @@ use crate::pipeline::consensus::ConsensusError;
 use crate::state::command::{Command, Kind, Outcome, Rejection};
 use crate::wire::etcdserverpb as pb;
 
-/// The answer that a client waits for.
+/// A call whose response a simulated client is waiting for.
 pub(super) enum PendingCall {
     Put {
         key: usize,
@@ -32,7 +33,7 @@ pub(super) enum PendingCall {
     Change {
         call: ProposalCall,
     },
-    /// `rejections` are the possible refusals by apply.
+    /// Any other proposal. `rejections` lists the errors with which `apply` may reject it.
     Other {
         call: ProposalCall,
         rejections: &'static [Rejection],
@@ -40,19 +41,20 @@ pub(super) enum PendingCall {
 }
 
 impl PendingCall {
-    /// Whether the request can fail with this error.
+    /// Returns whether `error` is an acceptable result for this kind of request.
     fn can_fail_with(&self, error: &ConsensusError) -> bool {
         let rejections: &[Rejection] = match self {
             Self::Change { .. } => CHANGE_REJECTIONS,
             Self::Other { rejections, .. } => rejections,
-            // A grant has a new lease id, and a read waits for the next leader.
+            // `apply` never rejects these: a put has no lease, and a grant uses a new lease ID. A read does not fail
+            // either, but waits for the next leader.
             Self::Put { .. } | Self::Grant { .. } | Self::Read { .. } => &[],
         };
         match error {
             ConsensusError::Rejected(rejection) => rejections.contains(rejection),
-            // Other requests are forwarded to the leader.
+            // Only membership changes must be sent to the leader. Followers forward all other requests.
             ConsensusError::NotLeader => matches!(self, Self::Change { .. }),
-            // `NoSpace`: a disk is full, or the log could not reserve room before its machine stopped.
+            // `NoSpace` occurs if a disk is full, or if the machine stopped while the WAL was reserving space.
             ConsensusError::LeaderChanged | ConsensusError::TooManyRequests | ConsensusError::NoSpace => {
                 !matches!(self, Self::Read { .. })
             }
@@ -64,14 +66,14 @@ impl PendingCall {
 pub(super) struct PendingRequest {
     pub sent_at: u64,
     pub machine: usize,
-    /// The highest revision that any member had applied before the request.
+    /// The highest revision that any member had applied when the request was sent.
     pub visible_revision: i64,
-    /// The highest revision of the key that was acknowledged before the request.
+    /// The highest acknowledged revision of the request's key when the request was sent.
     pub key_revision: i64,
     pub pending: PendingCall,
 }
 
-/// The possible refusals of a random membership change.
+/// The errors with which `apply` may reject a random membership change.
 const CHANGE_REJECTIONS: &[Rejection] = &[
     Rejection::MemberNotFound,
     Rejection::MemberExists,
@@ -89,7 +91,8 @@ impl Simulation {
     pub(super) fn generate_load(&mut self) {
         if self.is_quiet {
             if self.now.is_multiple_of(5 * TICK) {
-                // Only a member that has persisted a snapshot can receive the next.
+                // Keep writing to the stores without load, because a member can receive another snapshot only after it
+                // has persisted the previous one.
                 (0..self.machines.len()).for_each(|index| self.persist(index));
             }
             return;
@@ -112,7 +115,8 @@ impl Simulation {
         self.run_machine(index);
     }
 
-    /// Learners get writes, too, as they do through the v2 API.
+    /// Sends a request to machine `index` if it is running, and records what the response will be checked against. The
+    /// machine may be a learner, because learners also receive writes through the v2 API.
     pub(super) fn send_request(
         &mut self,
         index: usize,
@@ -186,7 +190,7 @@ impl Simulation {
         self.propose(index, Kind::Txn(pb::TxnRequest { success, ..pb::TxnRequest::default() }), &[]);
     }
 
-    /// Compacts at a random revision, which may be compacted already or in the future.
+    /// Requests a compaction at a random revision, which may already be compacted or be in the future.
     fn compact(&mut self, index: usize) {
         let newest = self.committed.naive.revision();
         let revision = newest - self.random.random_range(-1..30);
@@ -197,7 +201,7 @@ impl Simulation {
         }
     }
 
-    /// Sends one write at a time, to a random voter.
+    /// Sends a put to a random voter, unless another request is still pending.
     pub(super) fn send_single_write(&mut self) {
         if !self.requests.is_empty() {
             return;
@@ -208,7 +212,7 @@ impl Simulation {
         self.run_machine(index);
     }
 
-    /// Checks the answers that have arrived.
+    /// Checks the responses that have arrived, and drops the requests that have timed out.
     pub(super) fn check_responses(&mut self) {
         for mut request in std::mem::take(&mut self.requests) {
             if self.now - request.sent_at > REQUEST_TIMEOUT {
@@ -244,7 +248,7 @@ impl Simulation {
         self.coverage.count(if is_certain { "rejected" } else { "unknown" });
     }
 
-    /// Checks a command when the first member has applied it.
+    /// Checks that a put was neither applied nor refused before. Called when the first member applies `command`.
     pub(super) fn check_put(&mut self, command: &Command) {
         if let Some(Kind::Put(put)) = &command.kind
             && put.key.starts_with(b"key-")
@@ -308,7 +312,8 @@ impl Simulation {
     }
 }
 
-/// This test once accepted an error for every request if one kind of request could fail with it.
+/// Guards against a bug in the simulation itself: accepting an error for every request because one kind of request can
+/// fail with it.
 #[test]
 fn each_request_has_its_own_possible_errors() {
     use std::future::pending;

@@ -1,7 +1,9 @@
-//! A phase in which up to two members have a lasting fault. Clients first write large values, while an operator tries
-//! to transfer the leadership to the faulty members. Then the clients leave, and the cluster stays idle for 90 s.
+//! The degraded phase of a run, in which up to two members have a lasting fault. Clients first write large values,
+//! while an operator tries to transfer leadership to the faulty members. Then the clients leave, and the cluster stays
+//! idle for 90 s.
 //!
-//! Short faults and steady writes hide leaks: a write releases what was reserved, and a recovery ends the retries.
+//! This phase finds resource leaks that short faults and steady writes would hide: a write releases reserved WAL space,
+//! and a member's recovery stops the retries to it.
 
 use std::collections::BTreeMap;
 
@@ -16,23 +18,25 @@ use crate::base::ids::{LogIndex, MemberId, Term};
 use crate::state::command::Kind;
 
 const LOAD_TIME: u64 = 10 * SECOND;
-/// Time for the last leases to expire, and for the members to catch up as far as they can.
+/// Time for the last leases to expire, and for the members to catch up as far as their faults allow.
 const CATCH_UP_TIME: u64 = 15 * SECOND;
-/// Time for the pauses between retries to grow.
+/// Time for the backoff between retries to grow before idle traffic is measured.
 const BACKOFF_TIME: u64 = 15 * SECOND;
-/// The faults end just after the last check.
+/// The duration of the lasting faults, which are cleared just after the phase's last check.
 const PHASE_TIME: u64 = LOAD_TIME + CATCH_UP_TIME + BACKOFF_TIME + TRAFFIC_WINDOW + 1;
-/// A fault may show late, so each faulty member may still lose the leadership once.
+/// The most elections allowed while the cluster is idle. A fault may take effect late, so each of the two faulty
+/// members may still lose leadership once.
 const MAX_IDLE_ELECTIONS: usize = 2;
-/// Three such values fill a WAL segment, so a full disk soon refuses entries.
+/// The size of the values written in the degraded phase. Three of them fill a WAL segment, so a member with a full disk
+/// soon refuses entries.
 const LARGE_VALUE_BYTES: usize = 1200;
 
 impl Simulation {
-    /// Begins with a settled cluster, and ends all faults again.
+    /// Runs the degraded phase on a cluster that has converged, and clears all faults afterwards.
     pub(super) fn run_degraded(&mut self) {
         let count = *[0, 1, 1, 1, 2, 2].choose(&mut self.random).expect("there are counts");
         let faulty = self.committed.members.keys().copied().choose_multiple(&mut self.random, count);
-        // Delayed messages would cause elections, so that the cluster is never idle.
+        // Turn off long message delays. They would cause elections, and the cluster would never become idle.
         self.has_good_network = true;
         faulty.iter().for_each(|id| self.start_lasting_fault(*id));
         self.write_and_transfer(&faulty);
@@ -89,7 +93,8 @@ impl Simulation {
     }
 
     fn stay_idle(&mut self, faulty: &[u64]) {
-        // The simulation's checkpoints are far more frequent than a server's, and would count as traffic.
+        // Turn off lease checkpoints. The simulation proposes them far more often than a server does, and they would
+        // count as idle traffic.
         self.machines.iter_mut().for_each(|machine| machine.next_checkpoint = u64::MAX);
         self.idle_traffic = Some(BTreeMap::new());
         self.run_for(CATCH_UP_TIME);
@@ -100,7 +105,8 @@ impl Simulation {
         let elections = self.leaders.len() - elections_before;
         let is_stable = elections <= MAX_IDLE_ELECTIONS || !self.has_healthy_majority(faulty);
         assert!(is_stable, "seed {}: {elections} elections while idle: {}", self.seed, self.description());
-        // An election or a late entry justifies any traffic. The tests require that most runs have neither.
+        // An election or a late entry can cause any amount of traffic, so check the traffic only if neither occurred.
+        // The tests require that this holds for most runs.
         if self.positions() == caught_up {
             self.check_idle_traffic(faulty);
         } else {
@@ -119,7 +125,7 @@ impl Simulation {
         (0..units).for_each(|_| self.step());
     }
 
-    /// The term and the applied index of each machine that runs.
+    /// Returns the term and the applied index of each running process.
     fn positions(&self) -> Vec<(Term, LogIndex)> {
         let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
         processes.map(|process| (process.handle.status().term, process.applied().index)).collect()

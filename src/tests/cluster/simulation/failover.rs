@@ -1,6 +1,8 @@
-//! A client with all endpoints, which writes without a pause. It leaves a member only if that is dead or sick, as gRPC
-//! does with `pick_first`. After an error or a timeout it tries the same member again, unless it is told to leave
-//! then, as etcd's Go client does.
+//! A simulated client that knows all endpoints and writes continuously, for measuring outages.
+//!
+//! The client switches to the next member only if its current member is down or unhealthy, as gRPC does with
+//! `pick_first`. After an error or a timeout, it retries the same member, unless `switches_after_failure` makes it
+//! switch, as etcd's Go client does.
 
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -14,9 +16,10 @@ const CALL_INTERVAL: u64 = 3 * TICK;
 
 pub(super) struct FailoverClient {
     machine: usize,
-    /// The running call, with its start.
+    /// The write in progress, with the time at which it was sent.
     call: Option<(u64, ProposalCall)>,
     next_call: u64,
+    /// When a write last succeeded.
     pub served_at: u64,
     switches_after_failure: bool,
 }
@@ -26,7 +29,7 @@ impl FailoverClient {
         Self { machine, call: None, next_call: now, served_at: now, switches_after_failure }
     }
 
-    /// Called once per unit of time.
+    /// Advances the client. Must be called once per simulation time unit.
     pub fn step(&mut self, cluster: &mut Simulation) {
         let (now, is_unhealthy) = (cluster.now, cluster.is_unhealthy(self.machine));
         let Some(process) = cluster.machines[self.machine].process.as_ref().filter(|_| !is_unhealthy) else {

@@ -1,4 +1,4 @@
-//! Random faults, and their end.
+//! Injects random faults into a simulated cluster, and clears them at the end of the fault phase.
 
 use rand::Rng;
 
@@ -60,7 +60,8 @@ impl Simulation {
         }
     }
 
-    /// A catch-up from the disk is short, so few random faults would meet one.
+    /// Sometimes injects a crash or a leadership transfer while a leader reads WAL segments for a lagging member. These
+    /// reads are short, so random faults would rarely coincide with one.
     pub(super) fn disturb_catch_up(&mut self) {
         let reads = |machine: &Machine| machine.process.as_ref().is_some_and(Process::is_reading_log);
         let Some(leader) = self.machines.iter().position(reads) else { return };
@@ -73,7 +74,8 @@ impl Simulation {
         }
     }
 
-    /// Stops a member by a crash now, a crash at a later call, or a clean stop.
+    /// Stops a member. `kind` 0 crashes it now, 1 crashes it at one of its next WAL disk calls, and any other value
+    /// shuts it down cleanly.
     fn stop(&mut self, index: usize, kind: u32) {
         match kind {
             0 => {
@@ -93,7 +95,7 @@ impl Simulation {
         }
     }
 
-    /// Flushes take less or more than the election timeout.
+    /// Returns a slow WAL fault with a random fsync latency, which can be below or above the election timeout.
     fn random_slow_wal(&mut self) -> LocalFault {
         LocalFault::WalSlow(match self.random.random_range(0..3) {
             0 => 1..2 * TICK,
@@ -102,6 +104,7 @@ impl Simulation {
         })
     }
 
+    /// Returns a random local fault other than a slow WAL.
     pub(super) fn random_local_fault(&mut self) -> LocalFault {
         match self.random.random_range(0..12) {
             0 => LocalFault::WalStalled,
@@ -116,7 +119,7 @@ impl Simulation {
         }
     }
 
-    /// Gives a trouble to one machine or to all.
+    /// Starts `fault` for a random duration on one random machine or, in a quarter of the cases, on all machines.
     fn inject_local_fault(&mut self, fault: &LocalFault) {
         let everywhere = self.random.random_ratio(1, 4);
         let one = self.random_machine();
@@ -136,7 +139,8 @@ impl Simulation {
         }
     }
 
-    /// Ends all faults. In half of the runs, one disk becomes slow.
+    /// Clears all faults and stops the client load. If there are more than two voters, half of the runs then get one
+    /// WAL disk that stays slow.
     pub(super) fn clear_faults(&mut self) {
         self.is_quiet = true;
         self.cut_links.clear();

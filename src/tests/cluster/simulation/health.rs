@@ -1,4 +1,5 @@
-//! The only contact of the simulation with the rules of health. The loop judges by itself, except while it hangs.
+//! Connects the simulation to the member health rules. The consensus loop evaluates its own health, except while it is
+//! stalled, so this module runs the job that takes over during a stall.
 
 use super::{SECOND, Simulation};
 use crate::cluster::background::stalled_loop::StatusPoll;
@@ -6,7 +7,8 @@ use crate::pipeline::consensus::RemoteLeader;
 use crate::wire::etcdserverpb::StatusResponse;
 
 impl Simulation {
-    /// Takes the place of the timer in `background::hanging_loop`. Each machine has its own moment in the second.
+    /// Runs the once-per-second check for a stalled consensus loop, replacing the timer in `background::stalled_loop`.
+    /// Each machine runs it at a different offset within the second.
     pub(super) fn monitor_loop(&self, index: usize) {
         let machine = &self.machines[index];
         if (self.now + 17 * machine.id.0).is_multiple_of(SECOND)

@@ -1,15 +1,17 @@
-//! One incident in a cluster of three voters and a good network, under the usual load. Among many random faults almost
-//! any delay has an excuse, so the promises about health and time are checked here:
+//! Runs with a single *incident*: one fault in a cluster of three voters with a good network, under the usual load.
+//! With many random faults at once, almost any delay can be justified, so the guarantees about health and timing are
+//! checked here. A *local fault* affects the disks or `apply` of a machine that keeps running.
 //!
-//! - Only a voter with a trouble is ever sick. So without a fault nobody is.
-//! - If all members have a trouble at the same time, nobody is sick. Nor after a stall that is shorter than the request timeout.
+//! - Only a voter with a local fault ever becomes unhealthy. Without a fault, no member does.
+//! - No member becomes unhealthy if a local fault takes effect on all of them at once, or after a stall shorter than
+//!   the request timeout.
 //! - The leader always accepts clients.
-//! - A voter that stays behind a working leader, or whose store is full, becomes sick, and only once.
+//! - A voter that stays behind a working leader, or whose store is full, becomes unhealthy, and does so only once.
 //! - A member with a full store keeps applying entries, so that its watches continue.
-//! - With one faulty voter, a client with all endpoints is served again within `MAX_OUTAGE`.
-//! - A leader without a trouble keeps leading. One with a lasting trouble is replaced, and leadership does not circle.
-//! - A leader whose connections break is replaced by a single election, before the election timeout.
-//! - Afterwards all members serve again, and are equal.
+//! - With one faulty voter, a client that knows all endpoints is served again within `MAX_OUTAGE`.
+//! - A leader without a fault stays the leader. One with a lasting fault is replaced, and leadership does not flap.
+//! - A leader whose connections break is replaced in a single election, before the election timeout.
+//! - After the incident, all members serve again and have the same state.
 
 use std::hash::Hash;
 
@@ -20,16 +22,20 @@ use super::failover::FailoverClient;
 use super::local_faults::LocalFault;
 use super::{ELECTION_UNITS, QUIET_UNITS, REQUEST_TIMEOUT, SECOND, Simulation, TICK, index_of};
 
-/// The worst case is a leader whose store hangs. It hands over after 5 s, and is sick a request timeout later. The rest
-/// is for the drift of clocks, and for the pauses of the client.
+/// The longest time for which a client that knows all endpoints may go unserved. The worst case is a leader whose
+/// stalled store blocks `apply`: it transfers leadership after 5 s, and becomes unhealthy one request timeout later.
+/// The remainder allows for clock drift and for the client's interval between calls.
 const MAX_OUTAGE: u64 = 15 * SECOND;
-/// This is below the request timeout also on the fastest clock, with time to catch up.
+/// The longest stall that must not make a member unhealthy. It is below the request timeout even on the fastest clock,
+/// and leaves time to catch up.
 const MAX_SHORT_STALL: u64 = 58 * SECOND / 10;
-/// Long enough for a leader to compare its disks with those of the others.
+/// The duration of a long incident, which gives a leader enough time to compare its disk latencies with its followers'.
 const LONG_INCIDENT: u64 = 25 * SECOND;
-/// A log tries only every 30 s whether its disk has space again.
+/// The time within which the cluster must recover after an incident. It is long because a full WAL checks only every 30
+/// s whether its disk has free space again.
 const MAX_RECOVERY: u64 = 45 * SECOND;
-/// The numbers of faults and of victims have no common divisor, so this many seeds in a row have each pair.
+/// The number of combinations of fault and victim. The two counts are coprime, so this many consecutive seeds cover
+/// every combination.
 pub const INCIDENTS: u64 = FAULTS * VICTIMS.len() as u64;
 const FAULTS: u64 = 13;
 const VICTIMS: [Victim; 4] = [Victim::Follower, Victim::Leader, Victim::All, Victim::Learner];
@@ -53,24 +59,26 @@ enum Fault {
 struct Incident {
     fault: Fault,
     victim: Victim,
-    /// The machine at which the client begins. Unless all have the fault, it is the one that has it.
+    /// The index of the machine with the fault, or of a follower if all machines have it. The client connects to this
+    /// machine first, unless it is the learner.
     machine: usize,
     started_at: u64,
+    /// The duration of the fault, in simulation time units.
     units: u64,
-    /// Only the leader dies, and the others notice it.
+    /// Whether only the leader crashes, and its peers notice because their connections to it break.
     breaks_leader_links: bool,
 }
 
-/// What has happened since the start of the incident.
+/// What the checks have observed since the incident started.
 #[derive(Default)]
 struct Observations {
     terms_before: usize,
     term_before: u64,
-    /// The units for which a leader has been sick without a break.
+    /// The number of consecutive time units for which a leader has been unhealthy.
     unhealthy_leader_units: u64,
     is_unhealthy: bool,
     was_unhealthy: bool,
-    /// The committed index at the last full second.
+    /// The commit index one second ago, which a member with a full store must have applied by now.
     committed: u64,
 }
 
@@ -87,13 +95,15 @@ impl Incident {
         matches!(self.victim, Victim::Follower | Victim::Leader)
     }
 
-    /// A leader that is only busy is not replaced, because the same load would hold up the next one.
+    /// Returns whether the fault is a lagging `apply` on the leader. A leader that is merely busy is not replaced,
+    /// because the same load would slow down its successor.
     fn has_busy_leader(&self) -> bool {
         self.victim == Victim::Leader && matches!(self.local_fault(), Some(LocalFault::ApplyLags(_)))
     }
 
-    /// The victim may stay just below the limit of sickness. A write also has to get to the leader, so it can time out
-    /// there again and again, as at a slow member of etcd. Only a client that leaves after a failure is then served.
+    /// Returns whether the victim's lag may stay just below the threshold for becoming unhealthy. A write also has to
+    /// reach the leader, so writes through the victim can time out repeatedly, as on a slow etcd member. A client is
+    /// then served only if it switches endpoints after a failure.
     fn is_borderline(&self) -> bool {
         match self.local_fault() {
             Some(LocalFault::WalSlow(units)) => units.end > SECOND,
@@ -102,8 +112,9 @@ impl Incident {
         }
     }
 
-    /// All members have the trouble, but it hits each at a time of its own, and the first one is rightly sick. A log
-    /// fills when its segment ends. And `apply` may be late with an entry that the leader had finished just before.
+    /// Returns whether all members have the fault, but it takes effect on each at a different time, so that the first
+    /// one correctly becomes unhealthy. A full disk affects a WAL only when its current segment is full. A lagging
+    /// `apply` may delay an entry that the leader had applied just before the fault.
     fn is_staggered(&self) -> bool {
         let is_long_lag = |local_fault: &LocalFault| matches!(local_fault, LocalFault::ApplyLags(units) if units.end > MAX_SHORT_STALL);
         self.victim == Victim::All
@@ -115,7 +126,7 @@ impl Incident {
     fn may_be_unhealthy(&self) -> bool {
         self.hits_one_voter()
             && match &self.fault {
-                // After a restart it is behind, but has not been so for long.
+                // A crashed member is behind after its restart, but not for long enough to become unhealthy.
                 Fault::None | Fault::Crash => false,
                 Fault::Local(LocalFault::WalFull | LocalFault::StoreFull | LocalFault::DiskFull) => true,
                 Fault::Local(LocalFault::StoreStalled) => false,
@@ -124,7 +135,7 @@ impl Incident {
             }
     }
 
-    /// The time after which the victim must be sick.
+    /// Returns the time into the incident after which the victim must be unhealthy, or `None` if it may stay healthy.
     fn unhealthy_after(&self) -> Option<u64> {
         match self.local_fault().filter(|_| self.hits_one_voter() && !self.has_busy_leader())? {
             LocalFault::StoreFull | LocalFault::DiskFull => Some(2 * SECOND),
@@ -146,11 +157,12 @@ impl Incident {
             (Victim::Follower | Victim::Learner, _) | (_, Fault::None) => 0,
             (_, Fault::Local(LocalFault::ApplyLags(_))) => 0,
             (Victim::All, Fault::Local(LocalFault::WalSlow(_) | LocalFault::StoreSlow(_))) => 0,
-            // Some of its flushes outlast an election timeout. It is not unfit, so it may win the election that follows.
+            // Some of the leader's fsyncs take longer than an election timeout, which causes an election. The member is
+            // only slow, not degraded, so it may win that election and later lose leadership again.
             (Victim::Leader, Fault::Local(LocalFault::WalSlow(_))) if self.is_borderline() => 3,
-            // Each log fills, and finds new space, at a time of its own.
+            // Each member's WAL runs out of space, and later finds free space, at a different time.
             (Victim::All, Fault::Local(local_fault)) if local_fault.fills_wal() => 4,
-            // A leader may act on reports from before the fault.
+            // A leader may transfer leadership based on its followers' disk health reports from before the fault.
             (Victim::All, Fault::Local(LocalFault::StoreFull)) => 2,
             _ => 1,
         }
@@ -158,11 +170,12 @@ impl Incident {
 }
 
 impl Simulation {
-    /// The cluster for `run_incident`.
+    /// Creates the cluster for `run_incident`: three voters, plus a learner if the seed makes a learner the victim.
     pub fn for_incident(seed: u64) -> Self {
         Self { has_good_network: true, ..Self::new(seed, 3, (victim_of(seed) == Victim::Learner).into()) }
     }
 
+    /// Runs the incident that the seed selects, and checks health, leadership and the client's outage throughout.
     /// Returns a hash of all events.
     pub fn run_incident(&mut self) -> u64 {
         self.run_until("no leader is elected", QUIET_UNITS, |cluster| cluster.revisions.len() > 5);
@@ -173,7 +186,8 @@ impl Simulation {
             Observations { terms_before: self.leaders.len(), term_before, ..Observations::default() };
         let ends_at = incident.started_at + incident.units;
         while self.now < ends_at + 3 * SECOND || client.served_at < ends_at || observed.is_unhealthy {
-            // If all are late, a burden would leave one member further behind than the others.
+            // Inject no heavy entries if all members have the fault, because that would leave one member further behind
+            // than its peers.
             if incident.victim != Victim::All {
                 self.inject_heavy_entry();
             }
@@ -222,14 +236,15 @@ impl Simulation {
     }
 
     fn choose_fault(&mut self, victim: Victim) -> Fault {
-        // The second lag hovers around the request timeout, where a member could flap.
+        // The second range of `apply` lags is around the request timeout, where a member's health could flap.
         let lags = [SECOND / 2..2 * SECOND, 4 * SECOND..8 * SECOND, 9 * SECOND..12 * SECOND];
         Fault::Local(match self.seed % FAULTS {
             0 => return Fault::None,
             1 => return Fault::Crash,
             2 => LocalFault::WalStalled,
             3 => LocalFault::WalSlow(10..25),
-            // If all flushes take this long, elections fail.
+            // Use shorter fsyncs if all members are slow, because elections fail if every fsync takes as long as in the
+            // second range.
             4 => LocalFault::WalSlow(if victim == Victim::All { 2..10 } else { 30..3 * SECOND / 2 }),
             5 => LocalFault::WalFull,
             6 => LocalFault::StoreSlow(self.random.random_range(3 * SECOND / 2..3 * SECOND)),
@@ -249,7 +264,8 @@ impl Simulation {
             (0..self.machines.len()).filter(leads).any(|index| self.is_unhealthy(index));
         observed.unhealthy_leader_units =
             if has_unhealthy_leader { observed.unhealthy_leader_units + 1 } else { 0 };
-        // A sick member can win an election. It judges its health again at its next tick.
+        // An unhealthy member can win an election, and re-evaluates its health only at its next tick. So allow two
+        // ticks.
         self.require(observed.unhealthy_leader_units <= 2 * TICK, "the leader refuses its clients", incident);
         if incident.is_staggered() {
             return;

@@ -1,10 +1,11 @@
-//! Clients with leases, and the expiry job of every member on its own clock. Renewals and expiries run the real code of
-//! `leader` and `background::leases`.
+//! Simulated lease clients, and each member's lease expiry job on that member's clock. Renewals and expiries run the
+//! production code in `leader` and `background::leases`. The checks are:
 //!
-//! - No lease ends before the time promised to its client, whatever the drift of the clocks.
-//! - Only the leader of the entry's term ends a lease.
-//! - A renewal fails if any member had applied the end of its lease before, and finds every lease that has not ended.
-//! - Without renewals all leases end.
+//! - No lease expires before the time promised to its client, regardless of clock drift.
+//! - Only the leader of an entry's term can expire a lease with that entry.
+//! - A renewal fails if any member had applied the lease's revocation or expiry before the renewal was sent. A renewal
+//!   never reports a live lease as expired.
+//! - Without renewals, all leases expire.
 
 use std::collections::BTreeMap;
 
@@ -26,27 +27,30 @@ use crate::wire::etcdserverpb as pb;
 const MAX_TTL_SECONDS: i64 = 6;
 const LEASE_CHECK_UNITS: u64 = 5 * TICK;
 const CHECKPOINT_UNITS: u64 = 15 * TICK;
-/// The longest life of a lease without renewals: an election, its full time on the slowest clock, and the proposal.
+/// The longest time for which a lease can exist without renewals: an election, the longest TTL on the slowest clock,
+/// and the time to propose the expiry.
 pub(super) const MAX_LEASE_UNITS: u64 =
     QUIET_UNITS + (MAX_TTL_SECONDS as u64 * SECOND + ELECTION_UNITS) * 11 / 10 + 2 * LEASE_CHECK_UNITS;
 
-/// A lease as known to its client.
+/// What the simulation knows about one lease that a client has requested.
 #[derive(Default)]
 struct Lease {
     seconds: i64,
     promised_until: u64,
-    /// A client has sent a revoke request.
+    /// Whether a client has sent a revoke request, which permits the lease to end before `promised_until`.
     has_revoke_request: bool,
     /// The time at which a leader expired the lease.
     expired_at: Option<u64>,
 }
 
-/// A renewal on its way.
+/// A lease renewal in progress.
 struct Renewal {
     id: i64,
     sent_at: u64,
-    /// A member had applied the end of the lease when the client sent it. A watch could have shown that.
+    /// Whether some member had applied the lease's revocation or expiry when the renewal was sent. A watch could have
+    /// exposed that to the client, so the renewal must fail.
     is_after_end: bool,
+    /// The index of the machine that received the renewal from the client and forwards it to the leader.
     via: usize,
     leader: usize,
     stage: Stage,
@@ -56,7 +60,8 @@ enum Stage {
     ToLeader {
         arrives: u64,
     },
-    /// The leader works on it since this time, and in this start of its machine.
+    /// The leader has been processing the renewal since time `since`. `start_count` identifies the leader's process,
+    /// because a restart loses the renewal.
     AtLeader {
         since: u64,
         start_count: u64,
@@ -72,11 +77,11 @@ enum Stage {
 pub(super) struct LeaseClients {
     leases: BTreeMap<i64, Lease>,
     renewals: Vec<Renewal>,
-    /// The lease that has ended last.
+    /// The ID of the lease that was most recently revoked or expired.
     last_ended: Option<i64>,
 }
 
-/// The shortest life of a lease in true time, on the fastest clock.
+/// Returns the fewest simulation time units that a TTL of `seconds` can last, which is on the fastest clock.
 fn min_units(seconds: i64) -> u64 {
     seconds.unsigned_abs() * SECOND * (TICK - 1) / TICK - 1
 }
@@ -107,7 +112,7 @@ impl Simulation {
         alive.choose(&mut self.random)
     }
 
-    /// Puts a key with a lease.
+    /// Puts a key that is attached to a random live lease.
     pub(super) fn attach_key(&mut self, index: usize) {
         if let Some(id) = self.random_lease() {
             let key = format!("lease-{}", self.random.random_range(0..5));
@@ -126,7 +131,8 @@ impl Simulation {
         }
     }
 
-    /// Records a promise to a client. The time of the lease begins with the client's request.
+    /// Records that a grant or renewal promised the client a TTL of `seconds`, counted from when the client sent its
+    /// request. Fails if the lease has already expired too early for this promise.
     fn record_promise(&mut self, id: i64, sent_at: u64, seconds: i64) {
         let until = sent_at + min_units(seconds);
         let lease = self.leases.leases.get_mut(&id).expect("the lease is known");
@@ -142,12 +148,14 @@ impl Simulation {
         lease.promised_until = lease.promised_until.max(until);
     }
 
-    /// Checks a command when the first member has applied it.
+    /// Checks lease expiries, tracks membership changes and counts events. Called when the first member applies the
+    /// command.
     pub(super) fn check_applied_command(&mut self, applied: &AppliedCommand) {
         let seed = self.seed;
         if let Some(Kind::LeaseRevoke(request)) = &applied.command.kind {
             self.leases.last_ended = Some(request.id);
-            // The leader may not have applied the revocation yet. Random renewals would seldom meet that moment.
+            // Renew the lease right away, while the leader may not have applied the revocation yet. Random renewals
+            // would rarely hit that window.
             if !self.is_quiet {
                 let via = self.random_machine();
                 self.send_renewal(via, request.id);
@@ -182,7 +190,8 @@ impl Simulation {
         }
     }
 
-    /// Takes the place of the timer in the expiry job, and proposes checkpoints far more often than a server does.
+    /// Runs a machine's lease expiry job when it is due, replacing the job's timer. Proposes checkpoints far more often
+    /// than a real server does.
     pub(super) fn run_expiry_job(&mut self, index: usize) {
         let (now, clock, machine) = (self.now, self.clock(index), &mut self.machines[index]);
         let Some(process) = &mut machine.process else { return };
@@ -214,13 +223,13 @@ impl Simulation {
         self.run_machine(index);
     }
 
-    /// Renews a lease that lives, or the one that has ended last.
+    /// Renews a random live lease or, in a quarter of the cases, the lease that was most recently revoked or expired.
     pub(super) fn renew(&mut self, via: usize) {
         let id = if self.random.random_ratio(1, 4) { self.leases.last_ended } else { self.random_lease() };
         id.into_iter().for_each(|id| self.send_renewal(via, id));
     }
 
-    /// Sends a renewal through any member.
+    /// Sends a renewal to machine `via`, which forwards it to its last known leader.
     fn send_renewal(&mut self, via: usize, id: i64) {
         let Some(process) = self.running_process(via) else { return };
         let leader = process.handle.last_known_leader().0;
@@ -246,7 +255,7 @@ impl Simulation {
         }
     }
 
-    /// Advances a renewal by one step. Returns `None` at its end.
+    /// Advances a renewal by one time unit. Returns `None` once it has completed, failed or been lost.
     fn step_renewal(&mut self, mut renewal: Renewal) -> Option<Renewal> {
         let (now, index) = (self.now, renewal.leader);
         let current_start = self.machines[index].process.as_ref().map(|_| self.machines[index].start_count);
@@ -284,7 +293,8 @@ impl Simulation {
         Some(renewal)
     }
 
-    /// Checks the answer to a renewal. Its lease was granted before the client sent it.
+    /// Checks the TTL that a renewal returned. The lease was granted before the renewal was sent, so a TTL of 0 is
+    /// correct only if the lease was revoked or has expired.
     fn check_renewal(&mut self, renewal: &Renewal, seconds: i64) {
         let (seed, id) = (self.seed, renewal.id);
         if seconds > 0 {
@@ -302,7 +312,8 @@ impl Simulation {
     }
 }
 
-/// The leader's `apply` is stuck, so no read barrier ends. A restarted leader has noted no grant of its earlier term.
+/// The leader's `apply` is blocked, so no read barrier completes. The leader may still report a lease as unknown if no
+/// unapplied entry grants it. After a restart it may not, because it has no record of the grants from its earlier term.
 #[test]
 fn without_a_barrier_only_a_lease_that_no_entry_grants_is_unknown() {
     for restarts in [false, true] {

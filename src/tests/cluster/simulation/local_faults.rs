@@ -1,5 +1,5 @@
-//! Troubles of a machine that keeps running: a disk is full, slow or hangs, or `apply` falls behind. Also runs `apply`
-//! and the store, as far as the trouble lets them.
+//! Simulates *local faults*, which affect a machine that keeps running: a disk is full, slow or stalled, or `apply`
+//! falls behind. This module also runs `apply` and the store's thread, as far as the machine's fault allows.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -8,26 +8,26 @@ use rand::Rng;
 
 use super::Simulation;
 
-/// Times are in units of the simulation.
+/// A disk or `apply` fault on a machine that keeps running. Durations are in simulation time units.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum LocalFault {
-    /// Each flush takes a time in this range.
+    /// Each WAL fsync takes a random time in this range.
     WalSlow(Range<u64>),
     WalStalled,
-    /// The log gets no new file.
+    /// The WAL's disk is full, so the WAL cannot create a segment file.
     WalFull,
-    /// Each piece of the store's work takes this long, and `apply` waits for it.
+    /// Each task of the store's thread takes this long, and `apply` waits for it.
     StoreSlow(u64),
-    /// The store's thread hangs, and `apply` continues in memory.
+    /// The store's thread is stalled, while `apply` continues in memory.
     StoreStalled,
-    /// The store's thread hangs, and `apply` waits for it.
+    /// The store's thread is stalled, and `apply` waits for it.
     StoreBlocksApply,
     StoreFull,
-    /// Log and store share a full disk.
+    /// The WAL and the store share a disk, which is full.
     DiskFull,
-    /// `apply` is busy, and does its work late by a time in this range.
+    /// `apply` is busy, and does its work after a random delay in this range.
     ApplyLags(Range<u64>),
-    /// `apply` sleeps in a read of the store.
+    /// `apply` is blocked in a read from the store.
     ApplyStalled,
 }
 
@@ -66,7 +66,8 @@ impl LocalFault {
 }
 
 impl Simulation {
-    /// Replaces the trouble of a machine. It outlasts a restart.
+    /// Starts `fault` on a machine for `units` time units, replacing any earlier local fault. The fault persists across
+    /// restarts.
     pub(super) fn start_local_fault(&mut self, index: usize, fault: LocalFault, units: u64) {
         self.coverage.count(fault.name());
         let machine = &mut self.machines[index];
@@ -88,7 +89,8 @@ impl Simulation {
         self.machines[index].local_fault.as_ref().is_some_and(predicate)
     }
 
-    /// Reports what the disk, the store's thread and the system would report.
+    /// Makes a machine's current local fault, or the lack of one, visible to its process. Sets the signals that the
+    /// disk, the store's thread and the operating system would provide.
     pub(super) fn report_local_fault(&self, index: usize) {
         let machine = &self.machines[index];
         machine
@@ -107,7 +109,7 @@ impl Simulation {
             .store(matches!(machine.local_fault, Some(LocalFault::ApplyLags(_))), Ordering::Relaxed);
     }
 
-    /// The end of a flush of the log that begins now.
+    /// Returns the time at which a WAL fsync that starts now on machine `index` finishes.
     pub(super) fn flush_done_at(&mut self, index: usize) -> u64 {
         match self.machines[index].local_fault.clone() {
             Some(LocalFault::WalSlow(units)) => self.now + self.random.random_range(units),
@@ -141,7 +143,8 @@ impl Simulation {
         }
     }
 
-    /// Now and then, an entry for which `apply` is late is so large that the loop must hold back further ones.
+    /// Occasionally makes the latest committed entry count as huge on a machine whose `apply` is delayed, so that the
+    /// consensus loop must hold back further entries.
     pub(super) fn inject_heavy_entry(&mut self) {
         let index = self.random_machine();
         if self.has_local_fault(index, LocalFault::delays_apply)
@@ -154,7 +157,7 @@ impl Simulation {
         }
     }
 
-    /// Writes to the store, as the store's thread does.
+    /// Runs one step of the store's thread on machine `index`, unless a fault blocks store writes.
     pub(super) fn persist(&mut self, index: usize) {
         let blocks_writes = |fault: &LocalFault| {
             matches!(fault, LocalFault::StoreStalled | LocalFault::StoreBlocksApply | LocalFault::DiskFull)

@@ -1,4 +1,4 @@
-//! Machines and their network: starts, crashes, and messages and snapshots on their way.
+//! Starts and crashes the simulated machines, and simulates the network that carries their messages and snapshots.
 
 use std::hash::Hash;
 
@@ -9,7 +9,7 @@ use super::{Machine, Simulation, index_of};
 use crate::base::ids::MemberId;
 use crate::pipeline::consensus::{Loop, Message, MessageType};
 
-/// The units that a message takes at most, unless the network delays it.
+/// The longest transit time of a message in time units, unless the network injects a long delay.
 const MAX_USUAL_DELAY: u64 = 3;
 
 impl Simulation {
@@ -36,8 +36,8 @@ impl Simulation {
         }
     }
 
-    /// Simulates a crash, in which unsynced data may be lost. In half of the cases the machine falls silent, as after a
-    /// power cut. Otherwise its connections break.
+    /// Simulates a crash, which may lose unsynced data. In half of the cases, the machine falls silent, as after a
+    /// power failure. In the other half, its peers see their connections break.
     pub(super) fn crash(&mut self, index: usize) {
         let crash_seed = self.random.random();
         if self.machines.iter().filter_map(|machine| machine.process.as_ref()).any(Process::is_reading_log) {
@@ -50,7 +50,7 @@ impl Simulation {
         }
     }
 
-    /// Ends the process, and chooses the time of its restart.
+    /// Drops a machine's process, and schedules its restart.
     pub(super) fn stop_process(&mut self, index: usize) {
         let delay = if self.is_quiet { 1 } else { self.random.random_range(1..800) };
         let machine = &mut self.machines[index];
@@ -61,7 +61,8 @@ impl Simulation {
         machine.ports_closed_at = Some(self.now + MAX_USUAL_DELAY + 1);
     }
 
-    /// Tells the others that their links to this machine have broken, after its last messages.
+    /// Notifies all running members that machine `index` is unreachable, at the time when its ports close. That is
+    /// after its last messages have normally arrived.
     pub(super) fn break_links(&mut self, index: usize) {
         let Machine { id, ports_closed_at: refuses_at, .. } = self.machines[index];
         if refuses_at == Some(self.now) {
@@ -72,7 +73,7 @@ impl Simulation {
         }
     }
 
-    /// Stops a removed member for good.
+    /// Stops a removed member permanently, and asserts that its removal was committed.
     pub(super) fn stop_removed(&mut self, index: usize) {
         let machine = &mut self.machines[index];
         assert!(
@@ -89,8 +90,9 @@ impl Simulation {
         self.cut_links.contains(&(from, to)) || self.random.random_range(0..100) < self.loss_percent
     }
 
-    /// Whether a machine has a link to another. It has one to each known member, and a joining machine to the members
-    /// that it has found.
+    /// Returns whether machine `index` has a link to member `to`. A machine has links to the members that it knows and
+    /// to peers that have connected to it. A joining machine also has links to the members that it discovered at
+    /// startup.
     fn has_link(&self, index: usize, to: u64) -> bool {
         let machine = &self.machines[index];
         let Some(process) = &machine.process else { return false };
@@ -114,7 +116,8 @@ impl Simulation {
             }
             return;
         }
-        // Real links repeat no message. Raft tolerates repeats, but a repeated proposal would be applied twice.
+        // Real links never duplicate a message. Raft tolerates duplicates, so inject some, except for proposals, which
+        // would be applied twice.
         let may_repeat = message.get_msg_type() != MessageType::MsgPropose;
         let copies = if may_repeat && self.random.random_ratio(1, 50) { 2 } else { 1 };
         for _ in 0..copies {
@@ -132,7 +135,7 @@ impl Simulation {
         let index = index_of(message.to);
         let later = self.machines[index].paused_until;
         if later > self.now {
-            // The operating system buffers the message.
+            // The recipient is paused, so its operating system buffers the message until it resumes.
             self.sent += 1;
             self.messages.insert((later, self.sent), message);
             return;
@@ -144,14 +147,16 @@ impl Simulation {
             .hash(&mut self.trace);
         if let Some(process) = &mut self.machines[index].process {
             process.handle.receive(vec![message], 0);
-            // Otherwise it shares a turn with later messages.
+            // Run the consensus loop at once in only half of the cases, so that some messages share an iteration with
+            // later ones.
             if self.random.random() {
                 self.run_machine(index);
             }
         }
     }
 
-    /// Whether a member refuses messages from a removed one. A voter also informs the removed member.
+    /// Returns whether machine `index` rejects a connection from member `from`, because the machine is down or knows
+    /// that `from` was removed. A voter also notifies the removed member, which then stops.
     fn rejects_sender(&mut self, index: usize, from: u64) -> bool {
         let id = self.machines[index].id;
         let Some(process) = &self.machines[index].process else { return true };
@@ -168,7 +173,7 @@ impl Simulation {
         true
     }
 
-    /// Reconnects to a random member now and then, also without messages to send.
+    /// Occasionally reconnects a machine to a random peer, even if it has no messages to send.
     pub(super) fn reconnect(&mut self, index: usize) {
         if !self.random.random_ratio(1, 100) || !self.is_running(index) {
             return;
@@ -178,7 +183,8 @@ impl Simulation {
         let reaches = self.has_link(index, to) && !self.is_lost(from, to) && self.is_running(other);
         if reaches && other != index {
             self.rejects_sender(other, from);
-            // A new connection ends the pause between snapshots. The links of an idle cluster stay connected.
+            // A new connection resets the backoff between snapshot attempts. Do not report one while idle traffic is
+            // measured, because the links of an idle cluster stay connected.
             if self.idle_traffic.is_none()
                 && let Some(process) = &mut self.machines[index].process
             {
@@ -195,7 +201,7 @@ impl Simulation {
         self.snapshots.insert((arrival, self.sent), snapshot);
     }
 
-    /// Delivers a snapshot. The sender learns whether the receiver has all of it.
+    /// Delivers a snapshot unless it is lost or the recipient cannot accept it, and reports the result to the sender.
     pub(super) fn deliver_snapshot(&mut self, snapshot: &SnapshotInTransit) {
         let (from, to) = (index_of(snapshot.message.from), index_of(snapshot.message.to));
         let is_lost = self.is_lost(snapshot.message.from, snapshot.message.to);
@@ -208,7 +214,7 @@ impl Simulation {
             self.coverage.count("snapshot received");
         }
         self.run_machine(to);
-        // A paused sender learns of it later.
+        // Queue the result even if the sender is paused. It processes the result when it resumes.
         if let Some(process) = &mut self.machines[from].process {
             process.handle.snapshot_sent(MemberId(snapshot.message.to), arrived);
             self.run_machine(from);

@@ -1,4 +1,4 @@
-//! An operator who changes the members at random times, several at once, and also unwisely.
+//! A simulated operator who changes the membership at random times. The changes can be concurrent, unwise or invalid.
 
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -11,13 +11,13 @@ use crate::wire::etcdserverpb as pb;
 use crate::wire::log::member_change::Kind as Change;
 
 const MAX_MEMBERS: usize = 6;
-/// The limit of ids, including those of removed members.
+/// The maximum number of member IDs in one run, including those of removed members.
 pub(super) const MAX_IDS: usize = 9;
-/// The percentage of the leader's log that a learner must have before its promotion.
+/// The percentage of the leader's raft log that a learner must have to be ready for promotion.
 const READY_PERCENT: u64 = 90;
 
 impl Simulation {
-    /// Sends changes to a member that considers itself the leader.
+    /// Sends up to two random membership changes to a member that considers itself the leader.
     pub(super) fn change_members(&mut self) {
         let indexes = 0..self.machines.len();
         let leads =
@@ -35,8 +35,9 @@ impl Simulation {
         self.run_machine(index);
     }
 
-    /// Leaves a leader alone while its `apply` is late, and reads there. The removed member may have acknowledged writes
-    /// that the leader has not applied. Random changes would seldom meet this.
+    /// While the leader's `apply` lags, sometimes removes the only other voter, and then reads at the leader once it is
+    /// the sole voter. The removed member may have acknowledged writes that the leader has not applied, so the read
+    /// could be stale. Random membership changes would rarely produce this case.
     pub(super) fn remove_peer_of_lagging_leader(&mut self) {
         let Some(leader) = self.leaders.last_key_value().map(|(_, leader)| leader.0) else { return };
         let index = index_of(leader);
@@ -80,7 +81,7 @@ impl Simulation {
             }
             9 => Some(Change::Promote(any_id)),
             10 => {
-                // Sometimes this is another member's URL.
+                // Sometimes use another member's peer URL, so that the update is rejected.
                 let owner = if self.random.random() { any_id } else { known[0].id };
                 let url = member(owner, if self.random.random() { url } else { 0 }, false);
                 Some(Change::Update(pb::Member { id: any_id, ..url }))
@@ -92,7 +93,8 @@ impl Simulation {
         }
     }
 
-    /// Adds a machine. It starts only after it has become a member.
+    /// Creates a machine for a new member, and returns that member. The machine starts only after the member's addition
+    /// has been applied.
     fn add_machine(&mut self, is_learner: bool) -> pb::Member {
         let id = self.machines.len() as u64 + 1;
         let mut machine = Machine::new(id, &mut self.random);
@@ -102,7 +104,8 @@ impl Simulation {
         member(id, 0, is_learner)
     }
 
-    /// Follows an applied membership change.
+    /// Updates the simulation after a membership change was applied, for example by scheduling the startup of an added
+    /// member.
     pub(super) fn track_member_change(&mut self, change: &MemberChange) {
         match change.kind.as_ref().expect("each change has a kind") {
             Change::Add(member) => {
@@ -110,7 +113,7 @@ impl Simulation {
                 let restart_at = self.now + self.random.random_range(1..200);
                 let machine = &mut self.machines[index_of(member.id)];
                 assert_eq!(machine.start_count, 0, "seed {}: id {} is reused", self.seed, member.id);
-                // These are the members that the new one can find at its start.
+                // The new member discovers the current members when it starts.
                 machine.existing_members = Some(self.committed.members.keys().copied().collect());
                 machine.restart_at = restart_at;
             }

@@ -1,28 +1,33 @@
-//! Checks what a cluster costs, because a cluster can answer correctly while it fills a disk or a link.
+//! Checks the resource usage of a simulated cluster, because a cluster can respond correctly while it fills a disk or
+//! saturates a link.
 //!
-//! - Between two turns, raft has nothing to write. No WAL space is reserved then, and the spare segments are within
-//!   their limit.
+//! - Between two consensus loop iterations, raft has nothing to write. No WAL space is reserved then, and the number of
+//!   spare segments is within its limit.
 //! - In an idle cluster, each link carries a bounded number of messages per minute, and few of them contain data.
-//! - After the faults have ended and the clients have left, all queues drain within `MAX_DRAIN_TIME`.
+//! - After the faults have been cleared and the clients have left, all queues drain within `MAX_DRAIN_TIME`.
 
 use super::{SECOND, Simulation, index_of};
 use crate::pipeline::consensus::{Message, MessageType};
 use crate::storage::wal::MAX_SPARES;
 
-/// The time over which traffic is counted.
+/// The period over which idle traffic is counted.
 pub(super) const TRAFFIC_WINDOW: u64 = 60 * SECOND;
-/// A heartbeat and an empty append per tick of the fastest clock, which has 667 ticks in the window. The network repeats
-/// one message in 50, and each repeat gets a response.
+/// The most messages that one link may carry in `TRAFFIC_WINDOW`. This allows a heartbeat and an empty append per tick
+/// of the fastest clock, which has 667 ticks in the window. The network also duplicates one message in 50, and each
+/// duplicate gets a response.
 const MAX_MESSAGES: u64 = 1500;
-/// An append every 100 ticks, or a snapshot every 300, and the shorter pauses before those.
+/// The most messages with entries or a snapshot that one link may carry in `TRAFFIC_WINDOW`. This allows an append
+/// every 100 ticks or a snapshot every 300, plus the earlier retries with a shorter backoff.
 const MAX_DATA_MESSAGES: u64 = 10;
-/// A member that the quorum needs gets an append every 10 ticks.
+/// The limit on messages with entries or a snapshot if the quorum needs the recipient, which then gets an append every
+/// 10 ticks.
 const MAX_DATA_MESSAGES_FOR_QUORUM: u64 = 70;
-/// The longest timeout is that of a member that catches up after a snapshot: 600 ticks, here on the slowest clock.
+/// The time within which all queues must drain. It covers the longest timeout, measured on the slowest clock: 600 ticks
+/// for a member to catch up after a snapshot.
 const MAX_DRAIN_TIME: u64 = 70 * SECOND;
 
-/// The messages sent on one link. Simulated values are tiny, so bytes would say little: in a real cluster, a message
-/// with entries or a snapshot can have megabytes, and any other has a few dozen bytes.
+/// The number of messages sent on one link. Bytes are not counted, because simulated values are tiny. In a real
+/// cluster, a data message (one with entries or a snapshot) can be megabytes, and any other is a few dozen bytes.
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     messages: u64,
@@ -30,7 +35,8 @@ pub(super) struct Traffic {
 }
 
 impl Simulation {
-    /// Called after each turn.
+    /// Checks that a member has no reserved WAL space and not too many spare segments. Called after each consensus loop
+    /// iteration.
     pub(super) fn check_wal_space(&mut self, index: usize) {
         let (seed, machine) = (self.seed, &mut self.machines[index]);
         let (id, Some(process)) = (machine.id, &mut machine.process) else { return };
@@ -48,7 +54,8 @@ impl Simulation {
         traffic.data_messages += u64::from(has_data);
     }
 
-    /// Checks the traffic of one window. `faulty` has the ids of the members with a lasting fault.
+    /// Checks the traffic that each link carried during `TRAFFIC_WINDOW`. `faulty` has the IDs of the members with a
+    /// lasting fault.
     pub(super) fn check_idle_traffic(&mut self, faulty: &[u64]) {
         let (voters, has_healthy_majority) = (self.committed.voters(), self.has_healthy_majority(faulty));
         for ((from, to), traffic) in self.idle_traffic.take().expect("traffic was counted") {

@@ -1,4 +1,4 @@
-//! Decides when the loop of a machine has a turn, and passes on what the turn has sent.
+//! Decides when each machine's consensus loop runs an iteration, and forwards the messages that the iteration sends.
 
 use rand::Rng;
 
@@ -7,11 +7,11 @@ use super::local_faults::LocalFault;
 use super::{Simulation, TICK};
 use crate::pipeline::consensus::{Error, Loop};
 
-/// The time between the removal of a member and its stop.
+/// The time from when a member applies its own removal until it shuts down.
 const STOP_DELAY: u64 = 10 * TICK;
 
 impl Simulation {
-    /// Runs a machine for one unit of time.
+    /// Runs a machine for one time unit.
     pub(super) fn advance(&mut self, index: usize) {
         if !self.is_running(index) {
             return;
@@ -35,7 +35,7 @@ impl Simulation {
         self.reconnect(index);
     }
 
-    /// Runs turns until the loop has no events, or waits for a flush.
+    /// Runs a machine's consensus loop until it has no more events, or blocks in an fsync.
     pub(super) fn run_machine(&mut self, index: usize) {
         while self.idle_loop(index).is_some_and(|consensus| consensus.has_events()) {
             self.run_iteration(index, Loop::iterate_manually);
@@ -61,7 +61,8 @@ impl Simulation {
         if consensus.node().partial_round().is_none() {
             return true;
         }
-        // A round waits for its first members for less than a unit, so with a punctual timer each would ask all.
+        // A ReadIndex round first contacts only a majority, and contacts all members after a timeout of less than one
+        // time unit. If the timer always fired on time, every round would contact all members, so usually delay it.
         let contacts_all = self.random.random_ratio(1, 4);
         self.coverage.count_many("read index asked all", contacts_all.into());
         contacts_all
@@ -81,7 +82,8 @@ impl Simulation {
         }
     }
 
-    /// Without a result, the turn has begun a slow flush.
+    /// Sends a consensus loop iteration's output, runs the checks, and handles a crash or shutdown. `result` is `None`
+    /// if the iteration is blocked in a slow fsync.
     fn after_iteration(&mut self, index: usize, result: Option<IterationResult>) {
         let process = self.machines[index].process.as_mut().expect("the member runs");
         let (messages, snapshots) = (process.take_messages(), process.take_snapshots());
@@ -99,13 +101,15 @@ impl Simulation {
         }
         messages.into_iter().for_each(|message| self.send(index, message));
         snapshots.into_iter().for_each(|snapshot| self.send_snapshot(snapshot));
-        // Also before a crash. Clients may have the replies and events of these entries.
+        // Run `apply` even if the machine is about to crash, because clients may receive the replies and events for the
+        // committed entries first.
         self.run_apply(index);
         let disks = &self.machines[index].disks;
         match result {
             Some(Err(Error::Log(_))) if disks.wal_has_fault() => self.crash(index),
             Some(Err(error)) => panic!("seed {}: {error}", self.seed),
-            // Some failed calls do not end the member, but the machine has stopped.
+            // The loop tolerates some failed disk calls, but an injected failure means that the whole machine has
+            // stopped.
             _ if disks.wal.failed_call().is_some() => self.crash(index),
             Some(Ok(true)) => self.check_wal_space(index),
             Some(Ok(false)) => {

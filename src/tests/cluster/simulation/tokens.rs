@@ -1,8 +1,9 @@
-//! Users who log in and write with simple tokens at any member, and an administrator who ends their sessions. Tokens,
-//! announcements and permissions are checked by the real `auth`, in the steps of `rpc::Guard`.
+//! Simulated users who log in and write with simple tokens at any member, and an administrator who invalidates their
+//! sessions. The production `auth` code checks tokens and permissions and creates the announcements (log entries that
+//! extend a session on all members), in the same steps as `rpc::Guard`. The checks are:
 //!
-//! - A token never writes if its password was changed before its login reached the log.
-//! - A token never writes after the entry that ended it, whichever member accepted it.
+//! - A token can never write if its user's password was changed before the login reached the raft log.
+//! - A token can never write after the entry that invalidated it, regardless of which member accepted the token.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,11 +19,12 @@ use crate::wire::etcdserverpb as pb;
 use crate::wire::log::auth_change::Kind as Change;
 
 const USERS: [&str; 2] = ["a", "b"];
-/// Users write their token as the value of this key.
+/// The key that users write. The value is the writer's token, so that the checks can tell which token wrote.
 const KEY: &str = "token";
-/// Sessions follow the real clock, so none may expire during a run.
+/// The token TTL. Sessions expire by the real clock, so the TTL is long enough that none expires during a run.
 const TTL: Duration = Duration::from_secs(1 << 24);
-/// Other changes may come first in the log, and earlier ones may be lost.
+/// The acceptable rejections of auth-related commands. A command can be overtaken in the raft log by other auth
+/// changes, and the changes that it depends on can be lost.
 const REJECTIONS: &[Rejection] = &[
     Rejection::Auth(AuthError::OldRevision),
     Rejection::Auth(AuthError::NotEnabled),
@@ -35,7 +37,7 @@ const REJECTIONS: &[Rejection] = &[
 
 #[derive(Clone, Copy, PartialEq)]
 enum Session {
-    /// The password was checked, but the login is not in the log.
+    /// The password was checked, but the login has not been committed.
     Proposed,
     Open,
     Invalidated,
@@ -44,26 +46,27 @@ enum Session {
 struct Token {
     user: &'static str,
     session: Session,
-    /// The hash against which the password was checked.
+    /// The password hash against which the login was checked.
     password: String,
 }
 
-/// The tokens and users after the committed entries. A token is its index in the list.
+/// The expected tokens and users after all committed entries. A token's text is its index in `tokens`.
 #[derive(Default)]
 pub(super) struct TokenClients {
     tokens: Vec<Token>,
-    /// The tokens that clients have got, in order.
+    /// The indexes of the tokens whose login was committed, in commit order.
     issued: Vec<usize>,
     passwords: BTreeMap<String, String>,
     is_enabled: bool,
 }
 
-/// A command that no change of users can refuse.
+/// Wraps `kind` in a command from the root user with the highest auth revision, so that no auth change can cause its
+/// rejection.
 pub(super) fn as_root(kind: Kind) -> Command {
     Identity { user: ROOT.to_owned(), revision: u64::MAX }.command(kind)
 }
 
-/// Adds a user with all permissions.
+/// Returns the auth changes that add a user with the root role.
 fn add_user(name: &str, hashed_password: String) -> Vec<Change> {
     let add = pb::AuthUserAddRequest { name: name.to_owned(), hashed_password, ..Default::default() };
     let grant = pb::AuthUserGrantRoleRequest { user: name.to_owned(), role: ROOT.to_owned() };
@@ -101,7 +104,8 @@ impl Simulation {
         changes.into_iter().map(|change| as_root(Kind::Auth(AuthChange { kind: Some(change) }))).collect()
     }
 
-    /// Logs in with the password that a member knows. If the member lags, this is like a slow check of the password.
+    /// Returns a login command based on the password that machine `index` currently knows. If that member lags, this
+    /// simulates a slow password check that races with a password change.
     fn log_in(&mut self, index: usize, user: &'static str) -> Vec<Command> {
         let users = self.running_process(index).map(|process| process.auth.now());
         let Some(users) = users.filter(|users| users.is_enabled()) else { return Vec::new() };
@@ -112,12 +116,13 @@ impl Simulation {
         vec![Identity { user: user.to_owned(), revision: users.revision() }.login(token)]
     }
 
-    /// Writes with a token that the member accepts. Ended tokens are tried first.
+    /// Returns the commands for a write with a token that machine `index` accepts. Prefers invalidated tokens, which a
+    /// lagging member may still accept.
     fn write_with_token(&mut self, index: usize) -> Vec<Command> {
         let mut issued = self.tokens.issued.clone();
         issued.shuffle(&mut self.random);
         issued.sort_by_key(|number| self.tokens.tokens[*number].session != Session::Invalidated);
-        // Late in its time, a session is announced.
+        // In half of the cases, use the session late in its TTL, so that the member must announce it to its peers.
         let now = Instant::now() + if self.random.random() { TTL * 3 / 4 } else { Duration::ZERO };
         let Some(process) = self.running_process(index) else { return Vec::new() };
         let accept = |number: usize| Some((number, process.auth.use_session(&number.to_string(), TTL, now)?));
@@ -132,7 +137,8 @@ impl Simulation {
         announcement.into_iter().chain([write]).collect()
     }
 
-    /// Checks a successful command when the first member has applied it.
+    /// Tracks auth changes, and checks that only valid tokens write. Called when the first member has successfully
+    /// applied `command`.
     pub(super) fn check_tokens(&mut self, command: &Command) {
         match &command.kind {
             Some(Kind::Auth(AuthChange { kind: Some(change) })) => self.track_auth_change(change),

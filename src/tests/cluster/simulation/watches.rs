@@ -1,6 +1,6 @@
-//! Watching clients on the real hubs of the members. After a crash, or at random, a client resumes at another member
-//! behind its last event. Its events must match the committed entries: ordered, unique, and in whole revisions.
-//! At the end, none is missing.
+//! Simulated watch clients, which use the members' production watch hubs. After a crash, or at random, a client resumes
+//! on a random member from the revision after its last event. Its events must match the committed entries: in order,
+//! without duplicates, and in whole revisions. At the end of a run, no event may be missing.
 
 use bytes::Bytes;
 use rand::Rng;
@@ -10,13 +10,14 @@ use crate::pipeline::watch::{WatchCreate, WatchOptions};
 use crate::tests::model::naive::NaiveModel;
 use crate::tests::model::sim::subscriber::Subscriber;
 
-/// Reading old changes can take many rounds in which a watcher receives no event.
+/// The number of consecutive hub iterations without a response after which a client counts as caught up. While the hub
+/// reads old changes, many iterations can pass without an event for a given watcher.
 const IDLE_ROUNDS: usize = 64;
 
 #[derive(Default)]
 pub(super) struct WatchClient {
     subscriber: Subscriber,
-    /// The watched machine, with the number of its start.
+    /// The index of the watched machine, and its start count when the watch was opened, which reveals a later restart.
     watched: Option<(usize, u64)>,
 }
 
@@ -46,7 +47,8 @@ impl Simulation {
         }
     }
 
-    /// Chooses another member after a crash of the old one, or at random.
+    /// Moves watch client `number` to a random member if its current member has crashed, and occasionally for no
+    /// reason. Sometimes requests a progress notification instead.
     fn keep_watching(&mut self, number: usize) {
         let is_same_start = self.watches[number].watched.is_some_and(|(index, starts)| {
             let machine = &self.machines[index];

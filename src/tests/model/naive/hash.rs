@@ -1,4 +1,4 @@
-//! HashKV as etcd defines it: a checksum of the changes that a revision includes.
+//! The naive model's implementation of etcd's HashKV: a checksum of the stored changes up to a revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,8 @@ impl NaiveModel {
             return Ok(checksum(std::iter::empty()));
         }
         let at = pin.resolve(requested)?;
-        // The live keys at `at`. A key that this revision has deleted and put again is none.
+        // Collect the keys that are live at revision `at`. A key that this revision deleted and then put again does not
+        // count.
         let deletions = self.events.iter().filter(|event| event.revision == at && event.row.is_none());
         let deleted: BTreeSet<_> = deletions.filter(|_| at > pin.compacted).map(|event| &event.key).collect();
         let newest = self.newest(at).into_iter().filter(|event| !deleted.contains(&event.key));
@@ -29,8 +30,9 @@ impl NaiveModel {
         Ok(checksum(self.events.iter().filter(|event| event.revision <= at).filter(counts)))
     }
 
-    /// The hash that a compaction takes. Unlike `hash`, it goes by the changes that it retains, and not by the live
-    /// keys. `None` if it retains nothing, because etcd's hash then depends on what its store has removed so far.
+    /// Returns the hash that a compaction from `previous` to `revision` computes. Unlike `hash`, it selects the older
+    /// changes by what the compaction retains, not by which keys are live. Returns `None` if the compaction retains
+    /// nothing, because etcd's hash then depends on what its store has removed so far.
     pub fn compaction_hash(&self, previous: i64, revision: i64) -> Option<u32> {
         let retained = self.retained_changes(revision);
         let changes = self.events.iter().filter(|event| event.revision <= revision);
@@ -38,7 +40,7 @@ impl NaiveModel {
         (!retained.is_empty()).then(|| checksum(counted))
     }
 
-    /// The last change of each key at or below a revision.
+    /// Returns the last change of each key at or below `revision`.
     fn newest(&self, revision: i64) -> Vec<&Event> {
         let mut newest = BTreeMap::new();
         for event in self.events.iter().filter(|event| event.revision <= revision) {
@@ -47,8 +49,8 @@ impl NaiveModel {
         newest.into_values().collect()
     }
 
-    /// The changes that a compaction retains up to its revision: the newest of each key. It retains a deletion only at
-    /// the compacted revision itself.
+    /// Returns the IDs of the changes at or below `compacted` that a compaction retains: the newest change of each key.
+    /// A deletion is retained only if it is at exactly the compacted revision.
     pub fn retained_changes(&self, compacted: i64) -> BTreeSet<(i64, u32)> {
         let newest = self.newest(compacted).into_iter();
         let retained = newest.filter(|event| event.row.is_some() || event.revision == compacted);
@@ -57,7 +59,7 @@ impl NaiveModel {
 }
 
 impl Event {
-    /// Main and sub revision.
+    /// Returns the main and sub revision, which identify the change.
     pub fn id(&self) -> (i64, u32) {
         (self.revision, self.sub)
     }

@@ -1,4 +1,4 @@
-//! Reads of the naive model: filter, sort, limit.
+//! The naive model's range and history reads, including filters, sorting and limits.
 
 use bytes::Bytes;
 
@@ -8,14 +8,14 @@ use crate::state::mvcc::RangeResult;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
 
-/// The revisions that a pinned snapshot sees.
+/// The current and the compacted revision at the time when an MVCC snapshot was taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pin {
     pub revision: i64,
     pub compacted: i64,
 }
 
-/// Why a read is refused.
+/// Why a revision cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadError {
     Compacted,
@@ -23,7 +23,7 @@ pub enum ReadError {
 }
 
 impl Pin {
-    /// The revision that a request reads.
+    /// Returns the revision that a request for `requested` reads. Zero or less means the current revision.
     pub fn resolve(&self, requested: i64) -> Result<i64, ReadError> {
         if requested <= 0 {
             return Ok(self.revision);
@@ -41,7 +41,7 @@ impl NaiveModel {
         Ok(RangeResult { revision: Revision(pin.revision), ..range_in(self.at(at), request) })
     }
 
-    /// The events of some revisions. None of them may be compacted.
+    /// Returns the events in the revisions `from..=through`. Fails if `from` is compacted.
     pub fn events_in(&self, pin: Pin, from: i64, through: i64) -> Result<Vec<&Event>, ReadError> {
         if from < pin.compacted {
             return Err(ReadError::Compacted);
@@ -51,7 +51,7 @@ impl NaiveModel {
     }
 }
 
-/// The result of a range on one map.
+/// Evaluates a range request on the keys of one revision.
 pub fn range_in(map: &Map, request: &pb::RangeRequest) -> RangeResult {
     let mut rows: Vec<(&Bytes, &Row)> =
         map.iter().filter(|(key, _)| in_range(key, &request.key, &request.range_end)).collect();
@@ -68,7 +68,7 @@ pub fn range_in(map: &Map, request: &pb::RangeRequest) -> RangeResult {
         request.max_create_revision,
     ];
     if request.sort_order() == SortOrder::None && filters == [0; 4] {
-        // A sort target without an order sorts only the limited result.
+        // Without a sort order or filters, the limit is applied first, so a sort target sorts only the limited result.
         rows.truncate(limit.map_or(usize::MAX, |limit| limit + 1));
     }
     rows.retain(|(_, row)| {
@@ -95,7 +95,8 @@ pub fn range_in(map: &Map, request: &pb::RangeRequest) -> RangeResult {
         if !request.keys_only {
             return to_pair(key, row);
         }
-        // Sorting by value reads the stored pair, which has the lease. The index does not have it.
+        // A keys-only result has the lease only if it is sorted by value. That sort reads the stored key-value pairs,
+        // while other keys-only reads use the index, which has no leases.
         let lease = if target == SortTarget::Value { row.lease } else { 0 };
         to_pair(key, &Row { value: Bytes::new(), lease, ..row.clone() })
     });

@@ -1,4 +1,5 @@
-//! Transactions. Compares see the state before the transaction, and all checks precede the first change.
+//! The naive model's transactions. Compares see the state before the transaction, and all validation happens before the
+//! first change.
 
 use bytes::Bytes;
 
@@ -9,7 +10,7 @@ use crate::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUni
 use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::response_op::Response;
 
-/// Whether any branch contains a put, even one that does not run.
+/// Returns whether any branch contains a put, including branches that will not run.
 pub fn contains_put(request: &pb::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).any(|op| match &op.request {
         Some(Request::RequestPut(_)) => true,
@@ -76,7 +77,8 @@ impl NaiveModel {
         Ok(response)
     }
 
-    /// `deleted` has the ranges of earlier deletions. A put cannot keep the value or the lease of a deleted key.
+    /// Validates the puts in the branch that will run. `deleted` collects the ranges that earlier operations delete,
+    /// because a put cannot keep the value or the lease of a deleted key.
     fn check_puts<'a>(
         &self,
         request: &'a pb::TxnRequest,
@@ -118,7 +120,7 @@ impl NaiveModel {
         Ok(())
     }
 
-    /// Runs a branch. Compares see the state before the outermost transaction.
+    /// Runs the branch that the compares select. Even nested compares see the state before the outermost transaction.
     fn run(&self, pending: &mut PendingRevision, request: &pb::TxnRequest) -> pb::TxnResponse {
         let (succeeded, ops) = branch(self.now(), request);
         let mut responses = Vec::new();

@@ -1,4 +1,4 @@
-//! One short test for each known bug. The numbers are issues of etcd and TiKV.
+//! Short regression tests for known durability bugs of a single member, including some from etcd and TiKV.
 
 use crate::base::ids::Revision;
 use crate::state::command::Kind;
@@ -10,7 +10,7 @@ fn put() -> Kind {
     Kind::Put(pb::PutRequest { key: "a".into(), ..Default::default() })
 }
 
-/// etcd 14370, TiKV 994: a write was answered and visible before the log was flushed.
+/// etcd issue 14370 and TiKV issue 994: a write was acknowledged and visible before the WAL was fsynced.
 #[test]
 fn no_write_is_visible_before_its_flush() {
     let (mut failed, mut done) = (0, 0);
@@ -42,11 +42,12 @@ fn no_write_is_visible_before_its_flush() {
             }
         }
     }
-    // The log makes two calls: a write and a flush.
+    // The WAL makes two disk calls for the put, a write and an fsync, and each was failed in two ways.
     assert_eq!((failed, done), (4, 8));
 }
 
-/// Otherwise the log would drop entries that the store does not have.
+/// A failed store flush must not advance the flushed index. If it did, the WAL could be truncated past entries that the
+/// store does not have.
 #[test]
 fn a_failed_store_flush_does_not_count() {
     for fault in [Fault::Io, Fault::Full] {
@@ -55,7 +56,7 @@ fn a_failed_store_flush_does_not_count() {
         member.propose(&[put()]);
         member.settle().expect("the log works");
         let before = member.flushed();
-        // Call 0 is the write, and call 1 the flush.
+        // Fail the store's flush, which is call 1. Call 0 is the write.
         disks.store.fail_at(1, fault);
         drop(member.persist(9));
         assert_eq!(disks.store.failed_call(), Some("flush"));
@@ -63,7 +64,7 @@ fn a_failed_store_flush_does_not_count() {
     }
 }
 
-/// etcd 16596: a member could not start after a crash during its first start.
+/// etcd issue 16596: a member could not start after a crash during its first startup.
 #[test]
 fn a_crash_during_the_first_start_is_repaired() {
     let mut interrupted = 0;

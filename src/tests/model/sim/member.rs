@@ -1,5 +1,5 @@
-//! A member without threads, clock or files. Raft, log, apply, key space, leases, store and watch hub are the real
-//! ones.
+//! A single member without threads, a clock or files. It runs the production code for raft, the WAL, `apply`, the key
+//! space, leases, persistence and the watch hub.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,18 +34,18 @@ use crate::wire::etcdserverpb as pb;
 const ID: MemberId = MemberId(7);
 const OWNER: Owner = Owner { member: ID, cluster: ClusterId(8) };
 const SMALL_SEGMENTS: WalOptions = WalOptions { segment_bytes: 1024 };
-/// Small limits make watchers fall behind.
+/// Watch hub limits that are small enough to make watchers fall behind.
 const LIMITS: HubLimits =
     HubLimits { queued_batches: 4, queued_sends: 3, changes_per_slice: 5, ..HubLimits::DEFAULT };
 
-/// The disks, which survive a crash.
+/// The member's in-memory WAL disk and store, which outlive a crash.
 #[derive(Clone, Default)]
 pub struct Disks {
     pub wal: MemoryDisk,
     pub store: Arc<MemoryStore>,
 }
 
-/// An injected fault has stopped the machine.
+/// The error returned when an injected fault has stopped the machine.
 #[derive(Debug)]
 pub struct Stopped;
 
@@ -63,7 +63,8 @@ pub struct Member {
     pub reader: Reader,
     pub leases: Leases,
     alarms: Alarms,
-    /// Batches that are not in the store yet. The first may have failed on a full disk.
+    /// Batches that are not in the store yet, each with the revision of any compaction that it requests. The first
+    /// batch may have failed on a full disk.
     store_batches: VecDeque<(StoreBatch, Option<Revision>)>,
     waiting: VecDeque<oneshot::Receiver<ProposalResult>>,
 }
@@ -109,7 +110,7 @@ impl Member {
         Ok(member)
     }
 
-    /// Proposes commands, which are answered in order.
+    /// Proposes commands. Their responses arrive in the same order.
     pub fn propose(&mut self, commands: &[Kind]) {
         let mut proposals = Vec::new();
         for command in commands {
@@ -126,7 +127,7 @@ impl Member {
         self.node.propose(proposals);
     }
 
-    /// Runs raft and apply until both are idle. Returns the new answers in order.
+    /// Runs raft and `apply` until both are idle. Returns the new responses in order.
     pub fn settle(&mut self) -> Result<Vec<ProposalResult>, Stopped> {
         while self.node.has_ready() {
             let step = self.node.step(&mut NoNetwork).map_err(|_stopped| Stopped)?;
@@ -145,7 +146,7 @@ impl Member {
                 apply_batch
                     .apply(vec![entry], &mut |_, _| {})
                     .unwrap_or_else(|error| panic!("apply failed: {error}"));
-                // The batches stay apart, so that the store can end after any entry.
+                // Queue one store batch per entry, so that a crash can leave the store at any entry.
                 let work = mailbox.take_now();
                 self.store_batches.extend(work.batch.map(|batch| (batch, work.compact)));
             }
@@ -153,7 +154,7 @@ impl Member {
         Ok(self.take_responses())
     }
 
-    /// The answers available now.
+    /// Returns the responses that have arrived so far, in order.
     pub fn take_responses(&mut self) -> Vec<ProposalResult> {
         let mut responses = Vec::new();
         while let Some(first) = self.waiting.front_mut()
@@ -165,7 +166,8 @@ impl Member {
         responses
     }
 
-    /// Writes up to `limit` batches to the store and flushes it. They are merged into one, as in the server's mailbox.
+    /// Merges up to `limit` pending batches into one, as the server's `Mailbox` does, writes it to the store and
+    /// flushes the store.
     pub fn persist(&mut self, limit: usize) -> Result<(), Stopped> {
         let Some((mut merged, mut compact)) = self.store_batches.pop_front() else {
             return Ok(());
@@ -184,7 +186,7 @@ impl Member {
                 }
                 Ok(())
             }
-            // The next call tries again.
+            // On a full disk, keep the batch, so that the next call retries it.
             Err(Error::Full { .. }) => {
                 self.store_batches.push_front((merged, compact));
                 Ok(())
@@ -216,7 +218,7 @@ impl Member {
         self.node.cut_log(applied, flushed, 0).map_err(|_stopped| Stopped)
     }
 
-    /// The last log index that the store has flushed.
+    /// Returns the last raft index that the store has flushed.
     pub fn flushed(&self) -> LogIndex {
         self.progress.flushed()
     }
@@ -225,18 +227,19 @@ impl Member {
         self.node.term()
     }
 
-    /// Runs the hub once, as its thread does between two waits.
+    /// Runs one iteration of the watch hub.
     pub fn run_hub(&mut self, now: Instant) {
         self.hub.turn(now).expect("no fault is injected into reads");
     }
 
-    /// Stops cleanly.
+    /// Shuts down cleanly: writes the pending batches and closes the WAL.
     pub fn stop(&mut self) -> Result<(), Stopped> {
         self.persist(usize::MAX)?;
         self.node.close().map_err(|_stopped| Stopped)
     }
 
-    /// Whether the newest state equals the naive model. After a start, each lease has its full or checkpointed time.
+    /// Returns whether the member's latest state equals the naive model. Call this right after startup, because it
+    /// expects each lease to have its full or checkpointed TTL.
     pub fn matches(&self, naive: &NaiveModel, now: Instant) -> bool {
         let everything = pb::RangeRequest {
             key: vec![0].into(),

@@ -1,4 +1,5 @@
-//! The promised end times of leases. They outlive every crash, and no lease may end earlier.
+//! Tracks *promises*: the times until which grants and renewals have told clients that their leases will last. A
+//! promise stays valid across crashes, and no lease may expire before it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,11 +12,11 @@ use crate::wire::etcdserverpb as pb;
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The promised end time by lease.
+/// The time until which each lease was promised to last, by lease ID.
 #[derive(Default)]
 pub struct Promises(BTreeMap<i64, Instant>);
 
-/// A promise that its client gets with the answer to a command.
+/// The promise that a lease lasts until a certain time. It takes effect when the client gets its response.
 #[derive(Clone, Copy)]
 pub struct Promise {
     id: i64,
@@ -26,7 +27,8 @@ pub struct Promise {
 pub enum RenewalResult {
     NotRenewed,
     Promised,
-    /// The client gets the promise after this command has cleared the existing or proposed checkpoint.
+    /// The lease has an existing or proposed checkpoint. The client gets the promise only after this command has
+    /// cleared it.
     ClearCheckpoint(Kind, Promise),
 }
 
@@ -36,14 +38,15 @@ fn checkpoint(left: &[(LeaseId, i64)]) -> Kind {
 }
 
 impl Promise {
-    /// Whether its lease still exists.
+    /// Returns whether the promised lease still exists.
     pub fn has_lease(&self, leases: &Leases) -> bool {
         leases.exists(LeaseId(self.id))
     }
 }
 
 impl Promises {
-    /// Like the lease service, after a grant and at each keep-alive.
+    /// Renews a lease, as the lease service does after a grant and for each keep-alive. Asserts that the lease has not
+    /// expired early.
     pub fn renew(&mut self, leases: &Leases, id: i64, now: Instant) -> RenewalResult {
         let Some(renewed) = leases.renew(LeaseId(id), now) else {
             let early = self.0.get(&id).is_some_and(|until| *until > now) && leases.exists(LeaseId(id));
@@ -67,7 +70,8 @@ impl Promises {
         self.0.remove(&id);
     }
 
-    /// Like the expiry job: revokes expired leases.
+    /// Returns commands that revoke up to three expired leases, as the expiry job would. Asserts that none has expired
+    /// early.
     pub fn due(&self, leases: &Leases, now: Instant) -> Vec<Kind> {
         let due = leases.due(now, 3);
         for id in &due {
@@ -76,7 +80,7 @@ impl Promises {
         due.into_iter().map(|id| Kind::LeaseRevoke(pb::LeaseRevokeRequest { id: id.0 })).collect()
     }
 
-    /// Like the expiry job: proposes a checkpoint with the remaining time of long leases.
+    /// Proposes a checkpoint with the remaining TTL of long leases, as the expiry job would.
     pub fn checkpoint(leases: &Leases, now: Instant, propose: impl FnOnce(Kind)) {
         let long = leases.to_checkpoint(now, CHECKPOINT_INTERVAL);
         leases.propose_checkpoint(&long, now, |left| {
@@ -86,7 +90,7 @@ impl Promises {
         });
     }
 
-    /// Drops the promises of revoked leases, and compares the others with the remaining time.
+    /// Drops the promises for revoked leases, and checks that every other lease has at least its promised time left.
     pub fn check(&mut self, naive: &NaiveModel, leases: &Leases, now: Instant) {
         self.0.retain(|id, _| naive.leases.contains_key(id));
         for (id, until) in &self.0 {

@@ -1,4 +1,5 @@
-//! A simulated machine over several starts: its disks, unanswered commands, and promises to clients.
+//! Simulates one machine across several restarts, and tracks its disks, its unacknowledged commands and the lease times
+//! promised to clients.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -20,13 +21,15 @@ use crate::wire::etcdserverpb as pb;
 
 const STEPS: usize = 60;
 
-/// A command without an answer yet, and the promise that its client gets with the answer.
+/// A command that has no response yet, with the lease promise that its response will give the client, if it is part of
+/// a renewal.
 struct PendingCommand {
     command: Kind,
     promise: Option<Promise>,
 }
 
-/// A fault at a later call. `LogAtStart` counts the calls from the start of the process, the others from after it.
+/// A fault to inject at a numbered WAL or store call. `WalAtStartup` counts the calls from the beginning of startup,
+/// and the other variants from its end.
 #[derive(Clone, Copy)]
 pub enum PlannedFault {
     WalAtStartup(u64, Fault),
@@ -40,7 +43,7 @@ pub struct Simulation {
     naive: NaiveModel,
     ops: OpGenerator,
     now: Instant,
-    /// The last term in which the member led.
+    /// The last term in which the member was the leader.
     term: Term,
     pending: VecDeque<PendingCommand>,
     promises: Promises,
@@ -63,7 +66,7 @@ impl Simulation {
         }
     }
 
-    /// A fault at a random call of log or store. Usually the machine stops there.
+    /// Returns a fault for a random WAL or store call. In most cases, the fault stops the machine.
     pub fn random_fault(&mut self) -> PlannedFault {
         let random = &mut self.ops.random;
         let fault = match random.random_range(0..10) {
@@ -79,12 +82,13 @@ impl Simulation {
         }
     }
 
-    /// The numbers of calls of log and store so far.
+    /// Returns the numbers of WAL disk calls and store calls so far.
     pub fn calls(&self) -> (u64, u64) {
         (self.disks.wal.calls(), self.disks.store.calls())
     }
 
-    /// Starts the member, applies random work, and ends it by a fault, a power cut or a clean stop.
+    /// Starts the member, runs random operations until a fault, a power failure or a clean shutdown stops it, and then
+    /// checks its recovery.
     pub fn run_member(&mut self, planned: PlannedFault) {
         if let PlannedFault::WalAtStartup(call, fault) = planned {
             self.disks.wal.fail_at(call, fault);
@@ -119,13 +123,15 @@ impl Simulation {
         in_wal.or_else(|| self.disks.store.failed_call().map(|call| format!("store: {call}")))
     }
 
-    /// Simulates a power cut and a restart. The log may have kept any prefix of the unanswered commands.
+    /// Simulates a power failure and a restart, and checks the recovered state. The WAL may have kept any prefix of the
+    /// unacknowledged commands.
     fn crash(&mut self) {
         self.coverage.count(self.failed_call().as_deref().unwrap_or("crash"));
         let random = &mut self.ops.random;
         let is_process_restart = matches!(self.disks.wal.failed_call(), Some(("sync", _))) && random.random();
         if is_process_restart {
-            // Only the process restarts. The machine still shows the writes that a failed sync has lost.
+            // Restart only the process. The page cache still shows the writes that the failed fsync did not make
+            // durable.
             self.disks.wal.restart();
             self.coverage.count("restart");
         } else {
@@ -148,19 +154,20 @@ impl Simulation {
                         self.promises.remove(request.id);
                     }
                 }
-                // Everything that the member sent before the crash must still be true.
+                // The watch responses that the member sent before the crash must still match the recovered state.
                 self.subscriber.read(&self.naive, usize::MAX);
                 return self.promises.check(&self.naive, &member.leases, self.now);
             }
             if let Some(next) = unacknowledged.get(kept) {
-                // A refused command changes neither the model nor the member.
+                // Ignore a rejection, because a rejected command changes neither the model nor the member.
                 drop(candidate.apply(&next.command));
             }
         }
         panic!("the state after the crash matches no prefix that has every acknowledged command");
     }
 
-    /// Term and vote are durable before the member uses them, so it leads in no term twice.
+    /// Checks that a restarted member leads in a new term. The term and vote must be durable before they are used, or
+    /// the member could lead twice in one term.
     fn check_new_term(&mut self, member: &Member) {
         assert!(member.term() > self.term, "the member leads again in term {}", member.term());
         self.term = member.term();
@@ -174,7 +181,7 @@ impl Simulation {
         self.subscriber.resume(&member.watches, naive, |id| random_create(naive, ops, id));
     }
 
-    /// Compares everything readable with the naive model.
+    /// Compares each kind of read with the naive model, and checks the lease promises.
     fn check(&mut self, member: &Member) {
         let held = HeldSnapshot::new(&member.reader, &self.naive);
         held.check(&self.naive, &mut self.ops);
@@ -184,7 +191,7 @@ impl Simulation {
         self.promises.check(&self.naive, &member.leases, self.now);
     }
 
-    /// Applies random work until the steps are done or the machine stops.
+    /// Runs `STEPS` random operations, or fewer if a fault stops the machine.
     fn work(&mut self, member: &mut Member) -> Result<(), Stopped> {
         for _ in 0..STEPS {
             match self.ops.random.random_range(0..16) {
@@ -231,7 +238,8 @@ impl Simulation {
         self.pending.push_back(PendingCommand { command, promise });
     }
 
-    /// Proposes some random commands in one entry. It adds no checkpoints: only the expiry job may propose them.
+    /// Proposes a few random commands in one entry. Leaves out lease checkpoints, because only the expiry job may
+    /// propose them.
     fn propose_random(&mut self, member: &mut Member) {
         let mut commands = Vec::new();
         for _ in 0..self.ops.random.random_range(1..4) {
@@ -262,7 +270,7 @@ impl Simulation {
         }
     }
 
-    /// Compares the available answers with those of the naive model.
+    /// Runs the member until it is idle, and compares the new responses with the naive model.
     fn check_responses(&mut self, member: &mut Member) -> Result<(), Stopped> {
         for response in member.settle()? {
             let pending = self.pending.pop_front().expect("each answer has a command");
@@ -275,7 +283,7 @@ impl Simulation {
         let found = match response {
             Ok(outcome) => Ok(outcome),
             Err(ConsensusError::Rejected(rejection)) => Err(rejection),
-            // The log had no room, so the command had no effect.
+            // The WAL had no free space, so the command had no effect.
             Err(ConsensusError::NoSpace) => {
                 assert!(self.failed_call().is_some(), "no space, but no fault was injected");
                 self.coverage.count("refused for space");
@@ -301,7 +309,7 @@ impl Simulation {
         }
     }
 
-    /// Adds the counts of this machine to a total.
+    /// Adds this simulation's event counts to `total`.
     pub fn add_to(mut self, total: &mut Coverage) {
         self.coverage.count_many("event", self.subscriber.counts.events);
         self.coverage.count_many("with previous", self.subscriber.counts.with_previous);

@@ -1,5 +1,5 @@
-//! A watching client that survives crashes of the member. After each one it resumes behind its last event, and gets
-//! every event exactly once. Events seen before a crash must have survived it.
+//! A watch client that outlives crashes of its member. After each crash, it resumes from the revision after its last
+//! event, and must receive every event exactly once. No event that it saw before a crash may be lost in that crash.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -17,7 +17,7 @@ use crate::tests::model::watching::watcher::{EventCounts, Watcher, key_of};
 
 const WATCHERS: i64 = 4;
 
-/// A watcher with its create request, which a restart repeats.
+/// A watcher, with the create request that is resent after each restart of the member.
 struct Subscription {
     create: WatchCreate,
     watcher: Option<Watcher>,
@@ -32,7 +32,7 @@ pub struct Subscriber {
     pub progress: u64,
 }
 
-/// The result of a future that is ready at once.
+/// Returns the output of a future that must be ready immediately.
 fn poll_ready<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(outcome) => outcome,
@@ -41,7 +41,8 @@ fn poll_ready<T>(future: impl Future<Output = T>) -> T {
 }
 
 impl Subscriber {
-    /// Opens a stream on the restarted member, and resumes all watchers.
+    /// Opens a new watch stream on a member, and resumes each watcher after its last event. Missing watchers are
+    /// created with `random_create`.
     pub fn resume(
         &mut self,
         watches: &HubHandle,
@@ -59,7 +60,7 @@ impl Subscriber {
                 );
                 subscription.create.start_revision = watcher.delivered_through + 1;
             }
-            // The old position may count revisions that the crash lost.
+            // Discard the old watcher state, because its position may count revisions that the crash lost.
             subscription.watcher = None;
             poll_ready(stream.0.create(subscription.create.clone())).expect("the hub runs");
         }
@@ -72,7 +73,8 @@ impl Subscriber {
         }
     }
 
-    /// Reads up to `limit` responses, also those that a stopped member has left. Returns their number.
+    /// Reads and checks up to `limit` responses, including those that a stopped member left in the queue. Returns the
+    /// number read.
     pub fn read(&mut self, naive: &NaiveModel, limit: usize) -> usize {
         for count in 0..limit {
             let Some((_, responses)) = &mut self.stream else {
@@ -112,7 +114,7 @@ impl Subscriber {
         }
     }
 
-    /// Checks that no event is missing after everything was read.
+    /// Checks that no watcher is missing an event. Call this after all responses have been read.
     pub fn check_complete(&self, naive: &NaiveModel) {
         for (id, subscription) in &self.subscriptions {
             let watcher = subscription.watcher.as_ref().expect("the watcher was created");
@@ -122,7 +124,7 @@ impl Subscriber {
     }
 }
 
-/// A random watch on the keys that the random programs write.
+/// Returns a random, valid watch request for the keys that the operation generator writes.
 pub fn random_create(naive: &NaiveModel, ops: &mut OpGenerator, id: i64) -> WatchCreate {
     loop {
         let (key, range_end) = ops.range_of_keys();

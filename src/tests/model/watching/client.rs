@@ -1,4 +1,4 @@
-//! The stream of one client. It checks that each response matches a request and the naive model.
+//! A test client with one watch stream. It checks that each response matches a request and the naive model.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -15,7 +15,7 @@ use crate::pipeline::watch::{
 use crate::tests::model::naive::NaiveModel;
 use crate::tests::model::operations::OpGenerator;
 
-/// Counts of tested cases. A count of 0 means that the runs have missed a case.
+/// How often each kind of response or event occurred. A count of 0 means that the runs did not cover that case.
 #[derive(Debug, Default)]
 pub struct Counts {
     pub responses: u64,
@@ -45,7 +45,8 @@ impl Counts {
 
 struct ActiveWatcher {
     watcher: Watcher,
-    /// The watcher has started below the current revision.
+    /// Whether the watcher started at or below the revision that was current at its creation, so that it had history to
+    /// catch up on.
     started_behind: bool,
     periodic_progress: u64,
 }
@@ -57,21 +58,23 @@ enum SentRequest {
 
 pub struct Client {
     requests: StreamRequests,
-    /// `None` after the client has stopped reading.
+    /// The stream's response queue, or `None` after the client has stopped reading.
     responses: Option<StreamResponses>,
-    /// Unanswered requests in order, except those for progress.
+    /// The create and cancel requests that have no response yet, in order.
     pending: VecDeque<SentRequest>,
-    /// The current revision at each progress request. A response has this revision or a newer one.
+    /// The revision that was current at each outstanding progress request. The response must report that revision or a
+    /// later one.
     progress_requests: VecDeque<i64>,
     has_progress: bool,
     watchers: BTreeMap<i64, ActiveWatcher>,
-    /// Watchers that a compaction has ended. Their ids stay in use until a cancel request.
+    /// The IDs of the watchers that a compaction has cancelled. An ID stays in use until the client sends a cancel
+    /// request for it.
     compacted_ids: BTreeSet<i64>,
     next_id: i64,
     pub unexpectedly_compacted: u64,
 }
 
-/// The output of a future, unless it has to wait.
+/// Polls a future once, and returns its output, or `None` if it is not ready.
 pub fn poll_now<T>(future: impl Future<Output = T>) -> Option<T> {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(outcome) => Some(outcome),
@@ -112,7 +115,7 @@ impl Client {
         self.responses = None;
     }
 
-    /// Sends a random request, unless too many are waiting.
+    /// Sends a random create, cancel or progress request, unless the request queue is full.
     pub fn send_request(&mut self, naive: &NaiveModel, ops: &mut OpGenerator) {
         match ops.random.random_range(0..10) {
             0..=6 => {
@@ -136,7 +139,7 @@ impl Client {
         self.progress_requests.extend(poll_now(self.requests.progress()).map(|_| naive.revision()));
     }
 
-    /// Reads up to `limit` responses.
+    /// Reads and checks up to `limit` responses.
     pub fn read(&mut self, naive: &NaiveModel, limit: usize, counts: &mut Counts) {
         for _ in 0..limit {
             let Some(responses) = &mut self.responses else {
@@ -215,7 +218,8 @@ impl Client {
         self.watchers.get_mut(&id).unwrap_or_else(|| panic!("watcher {id} does not exist"))
     }
 
-    /// Responses have the order of the requests. Only the cancel request for an unknown watcher has no response.
+    /// Removes and returns the oldest pending request that satisfies `matches`. Responses arrive in request order, so
+    /// any older request must be one that gets no response: a cancel request for an unknown watcher.
     fn next_request(&mut self, matches: impl Fn(&SentRequest) -> bool) -> SentRequest {
         loop {
             let request = self.pending.pop_front().expect("each response has a request");
@@ -251,12 +255,12 @@ impl Client {
         self.next_id - 1
     }
 
-    /// Checks an idle stream: no response and no event is missing.
+    /// Checks that no response and no event is missing. Call this once the hub is idle.
     pub fn check_complete(&mut self, naive: &NaiveModel) {
         if self.has_stopped_reading() {
             return;
         }
-        // A progress request gets no response while a watcher is behind.
+        // Forget outstanding progress requests, because the hub does not respond to them while a watcher is behind.
         self.progress_requests.clear();
         for request in std::mem::take(&mut self.pending) {
             match request {

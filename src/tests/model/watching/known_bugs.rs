@@ -1,4 +1,4 @@
-//! Known bugs of watches, each as a short script. Numbers are issues of etcd.
+//! Short regression tests for known watch bugs in etcd and Decklog.
 
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
@@ -28,7 +28,8 @@ struct TestStream {
 }
 
 impl TestHub {
-    /// `queued_sends` limits the responses that a client has not read.
+    /// Creates a member and its watch hub. `queued_sends` limits how many sends a stream can have queued before its
+    /// client reads them.
     fn new(queued_sends: usize) -> Self {
         let member = TestMember::new(StoreLocation::memory());
         let limits = HubLimits { queued_sends, ..HubLimits::DEFAULT };
@@ -74,7 +75,8 @@ impl TestStream {
         poll_now(self.requests.create(create)).expect("the hub's queue has space").expect("the hub runs");
     }
 
-    /// Short texts of all responses: `c` for created, `x` for compacted, `p` for progress, revisions for events.
+    /// Reads all queued responses, and returns each in a short form: `cID` for created, `xID at REV` for compacted,
+    /// `pREV` for progress, and `ID: REV REV…` for events.
     fn read(&mut self) -> Vec<String> {
         let mut read = Vec::new();
         while let Poll::Ready(Some(queued)) =
@@ -99,7 +101,7 @@ impl TestStream {
     }
 }
 
-/// 15220: progress had a revision whose events were not delivered yet.
+/// etcd issue 15220: a progress notification reported a revision whose events had not been delivered yet.
 #[test]
 fn progress_follows_the_events_of_its_revision() {
     let mut test = TestHub::new(2);
@@ -109,7 +111,7 @@ fn progress_follows_the_events_of_its_revision() {
     test.apply([put("a"), put("b"), put("c"), put("d")]);
     poll_now(stream.requests.progress()).expect("the hub's queue has space").expect("the hub runs");
     test.run_hub();
-    // The queue is full and the watcher is behind, so there is no progress.
+    // The stream's queue is full and the watcher is behind, so the progress request gets no response.
     assert_eq!(stream.read(), ["c0", "0: 2"]);
     test.run_hub();
     poll_now(stream.requests.progress()).expect("the hub's queue has space").expect("the hub runs");
@@ -117,7 +119,7 @@ fn progress_follows_the_events_of_its_revision() {
     assert_eq!(stream.read(), ["0: 3 4 5", "p5"]);
 }
 
-/// 17529: events were dropped when the queue of a slow client was full.
+/// etcd issue 17529: events were dropped when a slow client's queue was full.
 #[test]
 fn a_slow_client_receives_all_events() {
     let mut test = TestHub::new(1);
@@ -138,7 +140,8 @@ fn a_slow_client_receives_all_events() {
     assert_eq!(revisions.join(" "), expected.join(" "));
 }
 
-/// 19179: a watch from the compacted revision missed a deletion at this revision. A watch from a lower one must end.
+/// etcd issue 19179: a watch that started at the compacted revision missed a deletion at that revision. A watch that
+/// starts at a lower revision must be cancelled.
 #[test]
 fn a_watch_can_start_at_the_compacted_revision() {
     let mut test = TestHub::new(9);
@@ -154,7 +157,7 @@ fn a_watch_can_start_at_the_compacted_revision() {
     assert_eq!(read, ["1: 4 5", "2: 5", "c0", "c1", "c2", "x0 at 4"]);
 }
 
-/// 20221: a watch from a future revision received earlier events and progress.
+/// etcd issue 20221: a watch that started at a future revision received earlier events and progress notifications.
 #[test]
 fn a_watch_from_a_future_revision_waits() {
     let mut test = TestHub::new(9);
@@ -173,7 +176,7 @@ fn a_watch_from_a_future_revision_waits() {
     assert_eq!(stream.read(), ["0: 4", "p4"]);
 }
 
-/// A bug of Decklog: the hub ended when a compaction affected two watchers of a disconnected client.
+/// Decklog bug: the hub stopped when a compaction cancelled two watchers of a disconnected client.
 #[test]
 fn a_disconnected_client_does_not_stop_the_hub() {
     let mut test = TestHub::new(1);
@@ -201,7 +204,8 @@ fn a_disconnected_client_does_not_stop_the_hub() {
     assert_eq!(test.watches.stats().streams.load(std::sync::atomic::Ordering::Relaxed), 1);
 }
 
-/// A bug of Decklog: only the first watchers of a stream received progress, because the queue was full.
+/// Decklog bug: only the first watchers of a stream received progress notifications, because the stream's queue filled
+/// up.
 #[test]
 fn every_watcher_of_a_stream_receives_progress() {
     let mut test = TestHub::new(3);
@@ -228,7 +232,8 @@ fn every_watcher_of_a_stream_receives_progress() {
     assert_eq!(received, 20);
 }
 
-/// 13661: programs take a response for one transaction. The revisions of an applied batch came as one response.
+/// etcd issue 13661: applications treat each watch response as one transaction, but all revisions of an applied batch
+/// arrived in one response.
 #[test]
 fn a_watcher_in_sync_gets_one_revision_per_response() {
     let mut test = TestHub::new(9);
@@ -243,11 +248,12 @@ fn a_watcher_in_sync_gets_one_revision_per_response() {
     assert_eq!(stream.read(), ["c0", "0: 2", "0: 3", "0: 4 4", "0: 5"]);
 }
 
-/// Previous pairs did not count, so responses exceeded the 4 MiB that gRPC clients accept.
+/// Decklog bug: previous key-value pairs did not count towards the response size, so responses exceeded the 4 MiB that
+/// gRPC clients accept.
 #[test]
 fn responses_with_history_stay_below_the_limit_of_clients() {
     let mut test = TestHub::new(9);
-    // Only the last value is too large to share a response.
+    // Only the last value is too large to share a response with other events.
     for (key, bytes) in [("a", 900_000), ("b", 900_000), ("c", 3_000_000)] {
         let value = vec![0; bytes].into();
         test.apply([Kind::Put(pb::PutRequest { key: key.into(), value, ..Default::default() })]);

@@ -1,4 +1,4 @@
-//! The events that one watcher must receive.
+//! Tracks which events of the naive model one watcher must receive, and checks its responses against them.
 
 use bytes::Bytes;
 
@@ -6,7 +6,7 @@ use crate::pipeline::watch::{WatchCreate, WatchOptions};
 use crate::tests::model::naive::{Event, NaiveModel, in_range, to_pair};
 use crate::wire::{EncodedEvent, EventType, KeyValue};
 
-/// Counts of received events. A count of 0 means that the runs have missed a case.
+/// Counts of received events. A count of 0 means that the runs did not cover that case.
 #[derive(Debug, Default)]
 pub struct EventCounts {
     pub events: u64,
@@ -18,22 +18,24 @@ pub struct Watcher {
     key: Bytes,
     range_end: Bytes,
     pub options: WatchOptions,
-    /// The start revision of the request; 0 for the next revision.
+    /// The start revision in the create request. 0 means the revision after the current one.
     pub requested_start: i64,
     /// The first watched revision.
     pub start: i64,
-    /// The index of the next event in the model.
+    /// The index in `NaiveModel::events` of the next event to consider.
     next: usize,
-    /// All events up to this revision were delivered, as events or progress have shown.
+    /// The revision through which all events have been delivered, according to the received events and progress
+    /// notifications.
     pub delivered_through: i64,
 }
 
-/// The key of a request. An empty key means the smallest key.
+/// Returns the start key of a watch request. An empty key means the smallest possible key.
 pub fn key_of(create: &WatchCreate) -> Bytes {
     if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key.clone() }
 }
 
-/// Whether a compaction may have removed this event, because its revision changed the key again.
+/// Returns whether a compaction may have removed `event`, because its key was changed again within the same, compacted
+/// revision.
 fn may_be_compacted(naive: &NaiveModel, event: &Event) -> bool {
     event.revision <= naive.compacted && naive.is_superseded(event)
 }
@@ -64,7 +66,7 @@ impl Watcher {
         !filtered && event.revision >= self.start && in_range(&event.key, &self.key, &self.range_end)
     }
 
-    /// The next event that this watcher watches.
+    /// Advances to the next event in the naive model that matches this watcher, and returns it.
     fn expected<'a>(&mut self, naive: &'a NaiveModel) -> Option<&'a Event> {
         while let Some(event) = naive.events.get(self.next) {
             if self.watches(event) {
@@ -102,7 +104,8 @@ impl Watcher {
         assert!(is_complete, "events of revision {delivered_through} are missing");
     }
 
-    /// The expected event for a received one. Skips events that a compaction may have removed.
+    /// Returns the naive model's event that corresponds to the received `event`. Skips events that a compaction may
+    /// have removed.
     fn expected_for<'a>(&mut self, naive: &'a NaiveModel, event: &EncodedEvent) -> &'a Event {
         loop {
             let expected = self.expected(naive).unwrap_or_else(|| panic!("unexpected event: {event:?}"));
@@ -113,7 +116,7 @@ impl Watcher {
         }
     }
 
-    /// The next event that must come, even after a compaction.
+    /// Returns the next event that the watcher must still receive, ignoring events that a compaction may have removed.
     pub fn next_required<'a>(&self, naive: &'a NaiveModel) -> Option<&'a Event> {
         let remaining = naive.events.iter().skip(self.next);
         remaining.filter(|event| self.watches(event)).find(|event| !may_be_compacted(naive, event))
@@ -139,7 +142,7 @@ impl Watcher {
         let previous = expected.previous.as_ref().filter(|_| self.options.previous);
         let previous = previous.map(|row| to_pair(&expected.key, row));
         match (decoded.prev_kv, previous) {
-            // A compaction may have removed the previous pair.
+            // The previous key-value pair may be missing if a compaction has removed it.
             (None, Some(_)) if expected.revision <= naive.compacted => counts.without_previous += 1,
             (found, previous) => {
                 counts.with_previous += u64::from(found.is_some());
@@ -148,14 +151,14 @@ impl Watcher {
         }
     }
 
-    /// Checks that the next revision of this watcher is compacted.
+    /// Checks that a `Compacted` response is justified: the next revision that this watcher needs is compacted.
     pub fn check_compacted(&self, naive: &NaiveModel, compacted: i64) {
         assert!(compacted <= naive.compacted);
         let next_revision = self.delivered_through + 1;
         assert!(next_revision < compacted, "revision {next_revision} is readable, compacted at {compacted}");
     }
 
-    /// Checks that all events through `revision` were delivered.
+    /// Checks a progress notification: all events through `revision` must have been delivered.
     pub fn check_progress(&mut self, naive: &NaiveModel, revision: i64) {
         assert!(
             self.requested_start <= revision,

@@ -53,7 +53,8 @@ fn is_linearizable(remaining: &mut Vec<&Operation>, states: &mut Vec<State>) -> 
     false
 }
 
-/// The response, the header's revision, and the new state. A read of a future revision has no response.
+/// Applies an operation. Returns its response, the header's revision, and the new state if it changed. A read of a
+/// future revision has no response.
 fn apply(operation: &Operation, states: &[State]) -> (Option<Response>, i64, Option<State>) {
     let revision = i64::try_from(states.len()).expect("there are few states");
     let read_revision = match &operation.request {
@@ -72,7 +73,7 @@ fn apply(operation: &Operation, states: &[State]) -> (Option<Response>, i64, Opt
     }
 }
 
-/// A few requests of three clients for two keys, with the answers of a correct cluster.
+/// Generates a few requests from three clients on two keys, with the responses of a correct cluster.
 fn small_history(random: &mut SmallRng) -> History {
     let mut schedule: Vec<(u64, u64, u64, u64)> = Vec::new();
     for client in 0..3 {

@@ -1,4 +1,4 @@
-//! Correct histories with one corruption each. The checker must refuse every kind, wherever it fits.
+//! Applies one corruption at a time to correct histories. The checker must reject every kind, wherever it is applied.
 
 mod operations;
 mod watches;
@@ -14,10 +14,10 @@ use crate::checker::tests::RUNS;
 use crate::checker::tests::generate::{Run, SMALL, generate};
 use crate::support::seeds::{scale, seeds};
 
-/// Corrupts a history. Returns `false` when the history has no place for it.
+/// Corrupts a history. Returns `false` if the history contains nothing that the corruption applies to.
 type Corruption = fn(&mut Run, &mut SmallRng) -> bool;
 
-/// A random one of the places where a corruption fits.
+/// Picks a random candidate, or returns `None` if there are none.
 fn choose<T: Copy>(candidates: &[T], random: &mut SmallRng) -> Option<T> {
     (!candidates.is_empty()).then(|| candidates[random.random_range(0..candidates.len())])
 }

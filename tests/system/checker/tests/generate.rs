@@ -1,6 +1,6 @@
-//! Random histories of a correct cluster. Concurrent clients send requests, and each takes effect at one moment between
-//! its start and its end. Requests of unknown outcome take effect in time, late or never. Members lag, leases expire,
-//! revisions are compacted, and watches are lost and resumed. Every value is put once.
+//! Generates random histories of a correct cluster. Concurrent clients send requests, and each takes effect at one
+//! instant between its start and its end. Requests of unknown outcome take effect in time, late or never. Members lag,
+//! leases expire, revisions are compacted, and watches are lost and resumed. Every value is put once.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,7 +15,7 @@ use crate::checker::state::State;
 use crate::checker::tests::watching;
 
 const MS: u64 = 1_000_000;
-/// The number of states from which a lagging member may answer.
+/// The number of recent states that a lagging member may serve reads from.
 const RECENT_STATES: usize = 6;
 
 /// The size of a history.
@@ -41,7 +41,7 @@ pub struct Run {
 struct Schedule {
     client: u64,
     start_ns: u64,
-    /// The time when it takes effect; `None` for never.
+    /// The time at which the request takes effect, or `None` if it never does.
     effect_ns: Option<u64>,
     end_ns: u64,
     outcome: ScheduledOutcome,
@@ -95,7 +95,7 @@ pub fn generate(seed: u64, size: Size) -> Run {
     run
 }
 
-/// Schedules in the order of their effects.
+/// Generates the timing and outcome of each request, sorted by the time at which it takes effect.
 fn schedules(random: &mut SmallRng, size: Size) -> Vec<Schedule> {
     let mut schedules = Vec::new();
     let mut free_at_ns: Vec<u64> = (0..size.clients).map(|_| random.random_range(0..50 * MS)).collect();

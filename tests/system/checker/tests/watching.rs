@@ -1,4 +1,4 @@
-//! Simulated watches of a cluster's changes.
+//! Adds simulated watchers to a generated history.
 
 use rand::Rng;
 use rand::rngs::SmallRng;

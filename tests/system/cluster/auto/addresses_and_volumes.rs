@@ -1,5 +1,5 @@
-//! Reused addresses, and volumes that are cloned, swapped, late or old. None changes a cluster, and each wait has a
-//! remedy that works.
+//! Tests with reused addresses, and with volumes that are cloned, swapped, mounted late or outdated. None of these may
+//! change a cluster, and each waiting member must suggest a remedy that works.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,14 +13,15 @@ use crate::cluster::members::{channel, retry_until_ok};
 use crate::support::ports::free_port;
 
 impl Hosts {
-    /// Gives all members a list with the present URLs of the first `founders`.
+    /// Sets `--initial-cluster` on all members to the current peer URLs of the first `initial_count` hosts.
     pub(super) fn set_initial_cluster(&mut self, initial_count: usize) {
         let list: Vec<_> =
             (0..initial_count).map(|host| format!("m-{host}={}", self.launches[host].peer_url())).collect();
         self.add_flag(&format!("--initial-cluster={}", list.join(",")));
     }
 
-    /// The first of three hosts has founded a cluster alone, and is stopped. Returns a copy of its directory.
+    /// Prepares three hosts, bootstraps a single-member cluster on the first, and kills it. Also returns a copy of its
+    /// data directory.
     async fn single() -> (Self, PathBuf) {
         let mut hosts = Self::new(3, 1, &[FAST]);
         hosts.start_until_ready(&[0]).await;
@@ -41,7 +42,8 @@ async fn a_reused_address_merges_no_clusters() {
     let mut production = Hosts::bootstrapped(3, &[FAST, "--initial-cluster-token=production"]).await;
     let before = production.members(0).await;
     production.kill(&[2]);
-    // Another token under the same name, and another name with the same token.
+    // A test cluster reuses the address of production's m-2: first with the same name and another token, and then with
+    // another name and the same token.
     for (host, token) in [(2, "test"), (0, "production")] {
         let mut test = Hosts::new(3, 3, &[FAST, &format!("--initial-cluster-token={token}")]);
         test.launches[host].peer_port = production.launches[2].peer_port;
@@ -97,7 +99,7 @@ async fn clones_and_old_copies_do_not_serve() {
     hosts.start_until_ready(&[1, 2]).await;
     hosts.put(1, "second").await;
 
-    // In this copy, the member is still the only voter.
+    // In the old copy that is mounted here, m-0 is still the only voter.
     let original = hosts.unmount(0);
     hosts.mount(0, &clone);
     hosts.start(&[0]);
@@ -108,7 +110,8 @@ async fn clones_and_old_copies_do_not_serve() {
     hosts.check(&[0, 1, 2], &["first", "second", "third"]).await;
 }
 
-/// Three members are stopped. A fourth host has continued alone with a copy of the first, by the code with this ending.
+/// Returns three stopped members and a fourth host that has continued alone on a copy of m-0's data, using a recovery
+/// code that ends with `suffix`.
 async fn forced_copy(suffix: &str) -> Hosts {
     let mut hosts = Hosts::bootstrapped(4, &[FAST]).await;
     hosts.kill(&[0, 1, 2]);

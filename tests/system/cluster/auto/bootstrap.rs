@@ -1,4 +1,4 @@
-//! A cluster is founded only when all founders are empty, and never twice.
+//! Tests that a cluster is bootstrapped only when all initial members are empty, and never twice.
 
 use std::fs;
 use std::process::Command;
@@ -38,7 +38,7 @@ async fn bootstrap_waits_for_all_initial_members_and_restarts_keep_data() {
     assert_eq!(hosts.members(0).await, before);
     hosts.check(&[0, 1, 2, 3], &["first"]).await;
 
-    // The same flags give the next cluster another id.
+    // A second bootstrap with unchanged flags produces a different cluster ID.
     hosts.lose_data(&[0, 1, 2, 3]);
     hosts.start_until_ready(&[0, 1, 2]).await;
     assert_ne!(hosts.members(0).await.0, before.0);
@@ -57,7 +57,7 @@ async fn initial_members_with_different_tokens_wait() {
     assert!(!hosts.has_member(0) && !hosts.has_member(1));
 }
 
-/// No flag names the other members, but they call.
+/// The wiped member's flags list no peers, but the peers connect to it, so it learns of the cluster.
 #[tokio::test]
 async fn a_single_initial_member_rejoins_its_grown_cluster() {
     let mut hosts = Hosts::new(3, 1, &[FAST]);
@@ -68,7 +68,8 @@ async fn a_single_initial_member_rejoins_its_grown_cluster() {
     hosts.check(&[0, 1, 2], &["first"]).await;
 }
 
-/// Each member has an address of its own, and all read one `/etc/hosts`. Certificates have no addresses.
+/// Each member has its own loopback address, and all members share a private `/etc/hosts`. The certificate contains
+/// host names but no IP addresses.
 #[tokio::test]
 async fn a_single_initial_member_polls_every_service_address() {
     if !Command::new("unshare").args(["--mount", "true"]).output().is_ok_and(|ran| ran.status.success()) {

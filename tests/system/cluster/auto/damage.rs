@@ -1,4 +1,5 @@
-//! A member whose data is damaged, unreadable or outdated returns by itself, and never votes twice.
+//! Tests that a member whose data is corrupt, unreadable or outdated rejoins automatically, and never votes twice in
+//! one term.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -24,7 +25,7 @@ impl Hosts {
         self.launches[host].data_dir().join("member").join(name)
     }
 
-    /// Kills the member, and flips a bit at the beginning of a file.
+    /// Kills the member, and flips a bit near the start of the file `name`.
     fn damage(&mut self, host: usize, name: &str) {
         self.kill(&[host]);
         flip(&self.file(host, name), 1);
@@ -52,7 +53,8 @@ impl Hosts {
         self.file(host, &format!("removed-{id:016x}"))
     }
 
-    /// Copies a part of m-2, lets it elect a leader with m-0, and puts the copy back. Only m-0 runs afterwards.
+    /// Makes m-2 lose a vote: copies its data, lets it elect a leader with m-0, and then restores the directories
+    /// `names` from the copy. Only m-0 is running afterwards.
     async fn forget_a_vote(&mut self, names: &[&str]) {
         self.kill(&[0, 1, 2]);
         let old = self.copy_of(2);
@@ -121,7 +123,7 @@ async fn two_damaged_wals_wait_for_an_operator() {
     assert!(fs::read(hosts.file(1, SEGMENT)).is_ok_and(|now| now == before));
     hosts.add_flag(&code);
     hosts.start(&[0]);
-    // Nothing proves that the survivor has all the writes of a log that cannot be read.
+    // m-1 fences itself, because nothing proves that the survivor has all the writes in m-1's unreadable WAL.
     hosts.until_waiting(1, super::split_brain::FENCED).await;
     hosts.lose_data(&[1, 2]);
     hosts.start(&[1, 2]);
@@ -146,7 +148,7 @@ async fn one_intact_member_heals_two_others() {
     assert!(hosts.file(1, "store.lost-1").exists());
 }
 
-/// With a vote of m-2, m-1 would lead in the same term again, and without the second key.
+/// If m-2 voted again, m-1 would become a second leader of the same term, without the key `second`.
 #[tokio::test]
 async fn a_member_with_an_outdated_wal_does_not_vote_again() {
     let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
@@ -164,7 +166,8 @@ async fn a_member_with_an_outdated_wal_does_not_vote_again() {
 async fn peers_remember_a_vote_that_an_old_directory_lacks() {
     let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
     hosts.forget_a_vote(&[""]).await;
-    // A member that still tries to confirm its leader answers late, and a restart does not wait long.
+    // Wait until m-0 notices that it has no majority. Until then, it responds late to polls because it tries to confirm
+    // its leader, and a restarting member waits only briefly for responses.
     hosts.until_waiting(0, "no majority").await;
     hosts.start(&[2]);
     hosts.until_waiting(2, LACKS_VOTE).await;
@@ -203,7 +206,7 @@ async fn unreadable_files_heal() {
     }
 }
 
-/// A start does not read these values, so the running member finds the damage.
+/// Startup does not read the corrupted values, so the member finds the corruption while it is running.
 #[tokio::test]
 async fn a_running_member_repairs_its_store() {
     let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
@@ -248,7 +251,7 @@ async fn damaged_data_is_deleted_if_its_repair_needs_the_space() {
     let old_member = hosts.set_aside_dir(2, hosts.ids().await[2]);
     for (name, aside) in [("store/CURRENT", hosts.file(2, "store.lost-1")), (SEGMENT, old_member)] {
         hosts.damage(2, name);
-        // This file takes the room of a large store.
+        // This file uses as much disk space as a large store would.
         fs::write(hosts.file(2, "store/values"), vec![7; 80 << 20]).expect("the disk has room");
         hosts.start_until_ready(&[2]).await;
         hosts.check(&[0, 1, 2], &["first"]).await;
@@ -263,7 +266,7 @@ async fn a_member_without_persisted_state_waits_for_its_peers() {
     let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
     let ids = hosts.ids().await;
     hosts.kill(&[1, 2]);
-    // The id gets another digit.
+    // Flipping this bit changes a digit of the ID in `auto.json`.
     flip(&hosts.file(1, "auto.json"), 10);
     fs::remove_file(hosts.file(2, "auto.json")).expect("it has notes");
     hosts.start(&[1, 2]);

@@ -1,4 +1,5 @@
-//! Forced members meet the data that they have left behind. No write vanishes unasked.
+//! Tests of what happens after a forced recovery, when the survivor meets the members that it dropped. No write is lost
+//! without an operator's decision.
 
 use std::fs;
 use std::path::Path;
@@ -15,7 +16,8 @@ use crate::support::server::decklog_program;
 use crate::support::until::{LIMIT, until, until_within};
 
 impl Hosts {
-    /// The first member has continued alone with the key `second`, and is stopped. All have its code.
+    /// Returns a stopped cluster in which m-0 has continued alone and then written the key `second`. All members have
+    /// the recovery code among their flags.
     async fn recovered() -> Self {
         let mut hosts = Self::bootstrapped(3, &[FAST]).await;
         hosts.kill(&[1, 2]);
@@ -27,7 +29,8 @@ impl Hosts {
         hosts
     }
 
-    /// An old member is ready until it meets the other side, so only the survivor's list shows its return.
+    /// Waits until the survivor lists three voters, and all are ready. Readiness alone is not enough, because a dropped
+    /// member can be ready in its old cluster until it contacts the survivor.
     pub(super) async fn until_joined(&mut self, survivor: usize) {
         self.until_ready(&[survivor]).await;
         until("all members vote", async || {
@@ -83,7 +86,7 @@ async fn an_old_majority_with_new_writes_needs_an_operator() {
     hosts.resume(1).await;
     hosts.until_ready(&[1, 2]).await;
 
-    // The survivor cannot stop them again, not even the member that never had the flag.
+    // The survivor cannot fence m-1 and m-2 again, although m-2 never had `--resume`.
     hosts.kill(&[1, 2]);
     hosts.start_until_ready(&[0]).await;
     hosts.start(&[2]);
@@ -160,7 +163,7 @@ async fn a_member_with_peers_but_no_wal_refuses_force_new_cluster() {
     let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
     hosts.kill(&[2]);
     fs::remove_dir_all(hosts.launches[2].data_dir().join("member/wal")).expect("it has a log");
-    // The second start meets only silence.
+    // The second attempt must also be refused, although no peer responds to it.
     for _ in 0..2 {
         let log = hosts.start_until_failure(2, &["--force-new-cluster"]).await;
         assert!(log.contains("--force-new-cluster is refused"), "{log}");

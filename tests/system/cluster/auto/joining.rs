@@ -1,4 +1,4 @@
-//! Members join, return without their data, and idle while they are not wanted.
+//! Tests that members join, rejoin after losing their data, and idle while the desired cluster size excludes them.
 
 use std::fs;
 use std::process::Command;
@@ -24,7 +24,7 @@ impl Hosts {
             Ok(added) => Some(added.into_inner().member.expect("the new member")),
             Err(status) => {
                 assert!(is_interrupted(&status), "the learner is refused: {status}");
-                // The request may have had its effect, and then must not be repeated.
+                // The interrupted request may have been applied, in which case it must not be repeated.
                 self.members(0).await.1.into_iter().find(|member| member.peer_ur_ls == request.peer_ur_ls)
             }
         });
@@ -44,7 +44,7 @@ impl Hosts {
     }
 }
 
-/// With the default flags, and with a member that is down at first.
+/// Runs with the strict reconfiguration check enabled, and with m-2 down when the wiped member starts.
 #[tokio::test]
 async fn a_member_without_data_gets_a_new_id() {
     let mut hosts = Hosts::bootstrapped(3, &[]).await;
@@ -65,7 +65,7 @@ async fn a_member_without_data_gets_a_new_id() {
 async fn a_dead_learner_does_not_block_several_joiners() {
     let mut hosts = Hosts::bootstrapped(6, &[FAST]).await;
     hosts.add_learner(5).await;
-    // The patience with a learner is ten election timeouts.
+    // An unresponsive learner is removed after ten election timeouts, so shorten the timeout.
     hosts.add_flag("--election-timeout=500");
     hosts.start(&[3, 4]);
     hosts.until_waiting(3, "cannot accept another learner").await;
@@ -80,7 +80,7 @@ async fn a_permanent_learner_blocks_a_rejoin_and_the_log_gives_the_remedy() {
     hosts.launches[3].more_flags.push("--promote-when-ready=false".to_owned());
     hosts.start(&[3]);
     hosts.until_logged(3, "ready to serve client requests").await;
-    // The return of this voter takes several changes of members, during which the learner could be promoted.
+    // Rejoining m-2 takes several membership changes, during which the learner could be promoted by mistake.
     hosts.lose_data(&[2]);
     hosts.start(&[2]);
     hosts.until_waiting(2, &format!("etcdctl member remove {id:x}, which requires no voter restart")).await;
@@ -107,7 +107,7 @@ async fn added_members_keep_their_id_and_duplicate_names_wait() {
     hosts.launches[4].more_flags.push("--name=m-3".to_owned());
     hosts.start(&[4]);
     hosts.until_waiting(4, "another member with the name m-3").await;
-    // A second process with the URL of a member that runs.
+    // Start a second process with the peer URL of a running member.
     let url = hosts.launches[3].peer_url();
     hosts.launches[4].more_flags.push(format!("--initial-advertise-peer-urls={url}"));
     hosts.start(&[4]);
@@ -121,7 +121,7 @@ async fn surplus_members_idle_until_the_cluster_grows() {
     hosts.launches[1].more_flags.push("--wal-dir=log-disk".to_owned());
     hosts.start_until_ready(&[0, 1, 2]).await;
     hosts.put(0, "first").await;
-    // This member learns of its removal only at its next start.
+    // m-2 is down during the resize, so it learns of its removal only when it restarts.
     hosts.kill(&[2]);
     hosts.resize("1 --wait=removals");
     hosts.start(&[2]);
@@ -135,7 +135,7 @@ async fn surplus_members_idle_until_the_cluster_grows() {
     hosts.check(&[0, 1, 2], &["first", "second"]).await;
     assert_eq!([hosts.count_set_aside(1, "data/member"), hosts.count_set_aside(1, "log-disk")], [1, 1]);
 
-    // The data of removed members is a reason not to begin empty.
+    // The wiped m-0 must not bootstrap an empty cluster while removed members still hold data.
     hosts.resize("1");
     hosts.until_logged(1, "restarting to wait").await;
     hosts.until_waiting(1, "the cluster size is 1").await;
@@ -154,7 +154,8 @@ async fn only_two_sets_of_old_data_are_kept() {
     let mut client = ClusterClient::new(channel(&hosts.launches[0].client_url()));
     for removals in 1..=3 {
         let request = pb::MemberRemoveRequest { id: hosts.members(0).await.1[2].id };
-        // The answer is lost if the leader removes itself. An election may lose the request, so that is repeated.
+        // The response is lost if the leader removes itself. An election may lose the request, so only that error
+        // causes a retry.
         until("no election interrupts the removal", async || {
             !client.member_remove(request).await.is_err_and(|status| is_interrupted(&status))
         })
@@ -179,7 +180,7 @@ async fn old_data_is_deleted_for_space_unless_it_may_hold_lost_writes() {
     hosts.put(0, "first").await;
     hosts.resize("1");
     hosts.until_waiting(1, "the cluster size is 1").await;
-    // Such a folder of an earlier release may have any write.
+    // A `removed-ID` directory left by an earlier release may hold writes that the cluster lacks, so it must be kept.
     let unknown = hosts.launches[1].data_dir().join("member/removed-0000000000000007");
     fs::create_dir(&unknown).expect("the folder is created");
     fs::write(unknown.join("data"), vec![1; 162 << 20]).expect("the file fits");
@@ -192,7 +193,7 @@ async fn old_data_is_deleted_for_space_unless_it_may_hold_lost_writes() {
     hosts.check(&[0, 1, 2], &["first"]).await;
 }
 
-/// The others cannot say what they hold, but they list their members.
+/// Members of the earlier release cannot report what their data directories hold, but they do serve the member list.
 #[tokio::test]
 async fn members_of_an_earlier_release_are_joined() {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -213,7 +214,7 @@ async fn members_of_an_earlier_release_are_joined() {
     hosts.check(&[0, 1, 2], &["first"]).await;
 }
 
-/// etcd changes its members only for its clients.
+/// etcd accepts membership changes only from clients, so a joining member cannot add itself.
 #[tokio::test]
 async fn etcd_is_joined_after_member_add() {
     let Some(etcd) = crate::support::peers::peer_or_skip("auto next to etcd", "etcd") else { return };

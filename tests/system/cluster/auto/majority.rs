@@ -1,9 +1,10 @@
-//! A lost majority: the members wait, and the code in their logs works once.
+//! Tests of quorum loss: the remaining members wait, and the `--continue-alone` recovery code that they log works only
+//! once.
 
 use super::split_brain::FENCED;
 use super::{FAST, Hosts};
 
-/// The flag in the advice of a member.
+/// Extracts the `--continue-alone=CODE` flag from a waiting member's message.
 pub(super) fn flag_in(advice: &str) -> String {
     let (_, rest) = advice.split_once("with --continue-alone=").expect("the advice has the flag");
     format!("--continue-alone={}", rest.split(';').next().expect("the code"))
@@ -20,7 +21,7 @@ async fn the_survivor_continues_alone_once() {
     assert_eq!(flag_in(&hosts.until_waiting(0, lost).await), flag);
     assert!(flag.starts_with("--continue-alone=m-1:") && !hosts.has_member(0));
 
-    // A restart alone forces nothing, and keeps the code.
+    // A restart without the flag forces no recovery, and does not change the recovery code.
     hosts.start(&[1]);
     assert_eq!(flag_in(&hosts.until_waiting(1, lost).await), flag);
     hosts.add_flag(&flag);
@@ -46,7 +47,7 @@ async fn members_dropped_by_a_recovery_rejoin() {
     hosts.add_flag(&flag);
     hosts.start_until_ready(&[0]).await;
     hosts.put(0, "second").await;
-    // Together they are a majority of the old cluster.
+    // m-1 and m-2 together are a majority of the old cluster, but must still join the survivor.
     hosts.start_until_ready(&[1, 2]).await;
     hosts.check(&[0, 1, 2], &["first", "second"]).await;
 }
@@ -85,9 +86,10 @@ async fn members_that_the_survivor_never_knew_return() {
     hosts.add_flag(&flag);
     hosts.start_until_ready(&[0]).await;
     hosts.put(0, "second").await;
-    // The survivor could not remove their new ids. Together they are a majority of the old cluster.
+    // The survivor never knew the new IDs of these members, so it could not remove them. Together they are a majority
+    // of the old cluster.
     hosts.start(&[1, 2, 3]);
-    // The survivor lacks a write that this member has acknowledged, so only an operator gives its data up.
+    // m-1 has acknowledged a write that the survivor lacks, so only an operator may discard its data.
     hosts.until_waiting(1, FENCED).await;
     hosts.lose_data(&[1, 2, 3]);
     hosts.start_until_ready(&[1, 2, 3]).await;
@@ -100,7 +102,7 @@ async fn a_running_member_learns_that_it_was_forgotten() {
     hosts.kill(&[0]);
     hosts.start_until_ready(&[3]).await;
     hosts.kill(&[1, 2]);
-    // Otherwise it would call, and be the survivor with the newest data.
+    // Pause m-3. If it ran, it would contact m-0 and be chosen as the survivor, because it has the newest data.
     hosts.signal(&[3], "STOP");
     hosts.start(&[0]);
     let flag = flag_in(&hosts.until_waiting(0, "m-2 does not respond").await);
@@ -108,7 +110,8 @@ async fn a_running_member_learns_that_it_was_forgotten() {
     hosts.start_until_ready(&[0]).await;
     hosts.put(0, "second").await;
     hosts.signal(&[3], "CONT");
-    // Its data came in a snapshot of entries that the survivor lacks, and any of those could be a write.
+    // m-3 fences itself, because it received a snapshot that covers entries that the survivor lacks, and any of those
+    // entries could be a write.
     hosts.until_waiting(3, FENCED).await;
     hosts.lose_data(&[3]);
     hosts.start_until_ready(&[3]).await;

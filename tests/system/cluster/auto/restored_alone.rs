@@ -1,4 +1,5 @@
-//! A member that was restored alone, on a host that its cluster still counts as a member, never serves its old data.
+//! Tests that a member that was restored as a single-member cluster never serves its old data while the original
+//! cluster still lists its host as a member.
 
 use std::time::Duration;
 

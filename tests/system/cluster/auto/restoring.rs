@@ -1,4 +1,4 @@
-//! All founders have lost their data, and the backup has some.
+//! Tests of restoring at startup, when all initial members have lost their data but a backup or snapshot exists.
 
 use std::fs;
 use std::path::Path;
@@ -37,7 +37,7 @@ async fn the_newest_point_is_restored_only_on_request() {
     hosts.until_ready(&[0, 1, 2]).await;
     hosts.put(0, "second").await;
 
-    // The flag stays set. It changes neither a restart nor the return of one member.
+    // `--restore-from-backup` stays set. It affects neither a restart nor the rejoin of one wiped member.
     let (cluster, _) = hosts.members(0).await;
     hosts.kill(&[0, 1]);
     hosts.lose_data(&[2]);
@@ -106,7 +106,7 @@ async fn an_interrupted_restore_never_ends_in_an_empty_cluster() {
     hosts.add_flag(&format!("--restore-from={file}"));
     hosts.start_until_ready(&[0]).await;
 
-    // When a start has discarded an unfinished restore, only the notes are left.
+    // Simulate a startup that has discarded an unfinished restore, which leaves only `auto.json`.
     let (restored, member_dir) = (hosts.unmount(0), hosts.launches[0].data_dir().join("member"));
     fs::create_dir_all(&member_dir).expect("the folder is created");
     fs::copy(restored.join("member/auto.json"), member_dir.join("auto.json")).expect("it has notes");

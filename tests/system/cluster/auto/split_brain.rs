@@ -1,4 +1,5 @@
-//! Old copies, restored clusters and strangers answer at addresses that production knows. Production keeps serving.
+//! Tests in which old copies, restored clusters and unrelated clusters respond at addresses that the production cluster
+//! knows. Production must keep serving.
 
 use std::fs;
 use std::process::Command;
@@ -20,7 +21,8 @@ const NEW: &str = "--initial-cluster-state=new";
 pub(super) const FENCED: &str = "split brain: this member has stopped serving";
 
 impl Hosts {
-    /// Three members without `auto`, and so without a lineage. They have the key `first`.
+    /// Bootstraps three members outside auto mode, and writes the key `first`. Such a cluster has no lineage (the
+    /// record of its token and forced recoveries).
     async fn bootstrapped_without_auto(count: usize) -> Self {
         let mut hosts = Self::new(count, 3, &[FAST]);
         hosts.add_flag(NEW);
@@ -30,7 +32,7 @@ impl Hosts {
         hosts
     }
 
-    /// Replaces the first three members by the next three, which keep the old list of founders.
+    /// Replaces the first three members with the next three, whose `--initial-cluster` still lists the first three.
     async fn move_to_other_hosts(&mut self) {
         self.start_until_ready(&[3, 4, 5]).await;
         let mut client = ClusterClient::new(channel(&self.launches[3].client_url()));
@@ -58,7 +60,7 @@ impl Hosts {
         self.until_ready(hosts).await;
     }
 
-    /// Restarts a stopped member with the flag in its message.
+    /// Restarts a fenced member with the `--resume` flag that its message suggests.
     pub(super) async fn resume(&mut self, host: usize) {
         let reason = self.until_waiting(host, FENCED).await;
         self.until_split_brain_gauge(host, 1).await;
@@ -75,7 +77,8 @@ impl Hosts {
         self.processes[host] = Some(launch.spawn());
     }
 
-    /// Moves the peer port of a member, but not its advertised URL. So the others no longer reach it.
+    /// Changes the port on which a member listens for peers, but not its advertised URL, so that its peers cannot reach
+    /// it.
     fn listen_elsewhere(&mut self, host: usize) {
         self.launches[host].more_flags.push(format!("--listen-peer-urls=http://127.0.0.1:{}", free_port()));
     }
@@ -100,7 +103,7 @@ async fn production_keeps_serving_beside_other_clusters_at_retired_addresses() {
     hosts.start_until_ready(&[3, 4, 5]).await;
     hosts.check(&[3, 4, 5], &["first", "second"]).await;
 
-    // With equal flags, this unrelated cluster even has production's id.
+    // Bootstrap an unrelated cluster. Its flags equal production's, so it even gets the same cluster ID.
     hosts.lose_data(&[0, 1, 2]);
     for state in [NEW, AUTO] {
         hosts.add_flag(state);
@@ -152,7 +155,7 @@ async fn a_code_is_refused_while_the_backup_grows() {
     let mut hosts =
         Hosts::bootstrapped(4, &[FAST, &format!("--backup-to={}", backup.path().display())]).await;
     until("the write is saved", async || has_saved(backup.path(), 2)).await;
-    // The first member misses that the cluster moves to a host which it does not know.
+    // m-0 is down while the cluster moves to m-3, so it never learns of that host.
     hosts.kill(&[0]);
     hosts.start_until_ready(&[3]).await;
     let mut client = ClusterClient::new(channel(&hosts.launches[3].client_url()));
@@ -226,7 +229,7 @@ async fn an_old_code_on_a_damaged_member_delays_nobody() {
 async fn a_duplicate_process_does_not_replace_the_member() {
     let mut hosts = Hosts::bootstrapped(5, &[FAST]).await;
     let before = hosts.members(0).await;
-    // One twin is empty, and the other is a copy without a log.
+    // Start two duplicates of m-2: one with an empty data directory, and one with a copy that lacks the WAL.
     hosts.kill(&[2]);
     copy(&hosts.launches[2].data_dir(), &hosts.launches[4].data_dir());
     fs::remove_dir_all(hosts.launches[4].data_dir().join("member/wal")).expect("it has a log");
@@ -238,7 +241,7 @@ async fn a_duplicate_process_does_not_replace_the_member() {
         hosts.start(&[duplicate]);
         hosts.until_waiting(duplicate, "another process has answered at this member's peer URL").await;
     }
-    // The election of m-0 and m-1 gives the twins time for several rounds.
+    // While m-0 and m-1 restart and elect a leader, the duplicates have several chances to replace the stopped m-2.
     hosts.kill(&[2]);
     hosts.start_until_ready(&[0, 1]).await;
     hosts.start_until_ready(&[2]).await;
@@ -260,7 +263,7 @@ async fn the_token_protects_a_cluster_without_auto() {
     assert_eq!(hosts.members(0).await, before);
 }
 
-/// 0.4.0 yields to a single member that serves when it starts.
+/// A starting member of release 0.4.0 fences itself if it finds a single-member cluster serving at a peer's URL.
 #[tokio::test]
 async fn a_cluster_upgrades_while_one_member_is_fenced() {
     let dir = tempfile::tempdir().expect("a temporary folder");

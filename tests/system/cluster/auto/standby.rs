@@ -1,4 +1,4 @@
-//! A standby joins, stays one, and fails over only when its voters are lost.
+//! Tests that a standby in auto mode joins, remains a standby, and fails over only when its voters are lost.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -30,14 +30,14 @@ const REFUSED: &str = "is refused, because this member is a standby, and its clu
 const IS_VOTER: &str = "the cluster lists a voter at this member's peer URL";
 
 impl Hosts {
-    /// Three founders, the standby `dr-3`, and a spare host. None runs.
+    /// Prepares three initial members, the standby `dr-3` and a spare host, without starting any.
     fn with_standby() -> Self {
         let mut hosts = Self::new(5, 3, &[FAST]);
         hosts.launches[STANDBY].more_flags.extend(["--name=dr-3".to_owned(), "--standby".to_owned()]);
         hosts
     }
 
-    /// Checks that the three voters have the same member list, with the standby. Returns the standby's id.
+    /// Checks that the three voters have the same member list, which includes the standby. Returns the standby's ID.
     async fn check_standby(&self) -> u64 {
         let (_, members) = self.members(0).await;
         let roles: Vec<_> =
@@ -73,7 +73,8 @@ impl Hosts {
         assert_eq!(self.check_standby().await, id);
     }
 
-    /// Reads the log first, because `/readyz` blocks until the standby has noticed the loss.
+    /// Returns the `--continue-alone=CODE` flag that the standby suggests. Waits for the log output first, because
+    /// `/readyz` blocks until the standby has noticed that its voters are lost.
     async fn standby_recovery_flag(&mut self) -> String {
         self.until_logged(STANDBY, ADVICE).await;
         self.recovery_flag(STANDBY, ADVICE).await
@@ -85,7 +86,7 @@ impl Hosts {
         self.start_until_ready(&[STANDBY]).await;
     }
 
-    /// Clients need a certificate and a user, and peers a certificate.
+    /// Enables TLS and authentication: clients need a certificate and a user, and peers need a certificate.
     fn secure(&mut self, authority: &Authority) {
         fs::write(authority.file("password"), "secret").expect("the file is written");
         for launch in &mut self.launches {
@@ -110,7 +111,7 @@ impl Hosts {
     }
 }
 
-/// The checksum of each file.
+/// Returns the checksum of each file below `path`.
 fn file_checksums(path: &Path) -> BTreeMap<PathBuf, u32> {
     match fs::read_dir(path) {
         Ok(entries) => entries.flatten().flat_map(|entry| file_checksums(&entry.path())).collect(),
@@ -141,7 +142,8 @@ async fn a_standby_does_not_join_at_the_url_of_a_voter() {
         expect(&format!("ctl member add m-{host} --peer-urls={url} --endpoints={endpoint}"), 0, "added")
             .await;
     };
-    // The exception: the cluster has no quorum until its second voter starts.
+    // As an exception, a standby may join as a new second voter, because the cluster has no quorum until that voter
+    // starts.
     hosts.start_until_ready(&[0]).await;
     add_voter(&hosts, 1).await;
     hosts.launches[1].more_flags.extend(existing.map(str::to_owned));
@@ -171,7 +173,7 @@ async fn the_desired_size_and_joining_voters_ignore_a_standby() {
     hosts.start_until_ready(&[STANDBY]).await;
     assert_ne!(hosts.check_standby().await, id);
 
-    // After a failover, the size of the lost site must not keep m-4 out.
+    // After a failover, the desired cluster size that the lost site set must not prevent m-4 from joining.
     hosts.kill(&[0, 1, 2]);
     hosts.fail_over().await;
     let list = format!("--initial-cluster=dr-3={}", hosts.launches[STANDBY].peer_url());
@@ -179,14 +181,16 @@ async fn the_desired_size_and_joining_voters_ignore_a_standby() {
     hosts.start_until_ready(&[4]).await;
 }
 
-/// The limit on learners travels in the entry, so a follower that sees an ordinary learner applies the same changes.
+/// The entry that adds a learner carries the learner limit, so a 0.6.0 follower applies the same changes although it
+/// sees the standby as an ordinary learner.
 #[tokio::test]
 async fn a_voter_of_0_6_0_has_the_same_member_list() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let Some(released) = released_binary("3c17404", dir.path()) else { return };
     let mut hosts = Hosts::with_standby();
     hosts.launches[2].program = released;
-    // It may still win the first election, which does not wait for this timeout.
+    // Keep the 0.6.0 member from campaigning. It may still win the first election, which does not wait for this
+    // timeout.
     hosts.launches[2].more_flags.push("--election-timeout=50000".to_owned());
     hosts.start_until_ready(&[0, 1, 2]).await;
     hosts.start_until_ready(&[STANDBY]).await;
@@ -217,7 +221,7 @@ async fn a_code_is_refused_beside_healthy_voters() {
     hosts.put(0, "first").await;
 
     let directory = hosts.launches[STANDBY].data_dir();
-    // That file records the code as spent.
+    // Ignore `auto.json`, which changes because it records the refused code as used.
     let data = || {
         Vec::from_iter(
             file_checksums(&directory).into_iter().filter(|(path, _)| !path.ends_with("auto.json")),
@@ -227,7 +231,7 @@ async fn a_code_is_refused_beside_healthy_voters() {
     let log = hosts.start_until_failure(STANDBY, &["--standby=false", &code]).await;
     assert!(log.contains(&format!("--continue-alone {REFUSED}")), "{log}");
     hosts.put(0, "second").await;
-    // A supervisor repeats the start, also while the voters are out of reach.
+    // A supervisor such as systemd restarts the process with the same code, even while the voters are unreachable.
     hosts.kill(&[0, 1, 2]);
     let log = hosts.start_until_failure(STANDBY, &["--standby=false", &code]).await;
     assert!(log.contains("code was refused or is outdated"), "{log}");
@@ -266,7 +270,8 @@ async fn force_is_refused_beside_etcd() {
     check_force_is_refused(&etcd, "and restore the backup").await;
 }
 
-/// The voters run `program` without `auto`, and with TLS. `advice` is in the standby's log after their loss.
+/// Checks when a standby refuses `--force-new-cluster`. The voters run `binary` with TLS, outside auto mode. The
+/// standby must log `advice` once they have lost quorum.
 async fn check_force_is_refused(binary: &Path, advice: &str) {
     let (_dir, authority) = authority();
     let flags = [certificates(&authority), vec![FAST.to_owned()]].concat();
@@ -292,7 +297,7 @@ async fn check_force_is_refused(binary: &Path, advice: &str) {
     let is_etcd = binary != decklog_program();
     let refused =
         if is_etcd { "is refused, because this member is a standby of an etcd cluster" } else { REFUSED };
-    // If only one voter is in reach, its leader decides.
+    // Even if only one voter is reachable, the standby refuses, because that voter has a leader.
     for unreachable in [&[][..], &[1, 2]] {
         unreachable.iter().for_each(|voter| {
             cluster.network.set(standby, *voter, Link { breaks_one_in: 1, ..Link::default() })
@@ -308,7 +313,7 @@ async fn check_force_is_refused(binary: &Path, advice: &str) {
     cluster.network.heal();
     cluster.remove_flags(standby, 2);
     cluster.launch(standby).await;
-    // The last voter answers, but has no leader.
+    // Leave one voter that responds but has no leader.
     cluster.kill(1);
     cluster.kill(2);
     cluster.wait_for_log(standby, advice).await;
@@ -323,7 +328,8 @@ async fn check_force_is_refused(binary: &Path, advice: &str) {
     assert_eq!(cluster.count_at(standby, "second").await, 1);
 }
 
-/// Forwards each connection to the present port, like an address that an operator moves to the other site.
+/// Starts a TCP proxy that forwards each connection to the current value of `port`, like an address that an operator
+/// moves to the other site. Returns its URL.
 async fn movable_address(port: watch::Receiver<u16>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("https://{}", listener.local_addr().expect("it is bound"));
@@ -372,7 +378,7 @@ async fn kubernetes_resumes_after_a_failover() {
         version_of(&api.get(&format!("{CONFIG_MAPS}/{name}")).1).parse::<i64>().expect("a revision")
     };
     create("kept").await;
-    // A start ends with a read barrier, so the standby then has that object.
+    // Restart the standby. Startup ends with a read barrier, so the standby then has the object `kept`.
     hosts.start_until_ready(&[STANDBY]).await;
     hosts.kill(&[STANDBY]);
     let lost = create("lost").await;
@@ -392,7 +398,8 @@ async fn kubernetes_resumes_after_a_failover() {
     .await;
     ctl(STANDBY, "get key", 1, "permission denied").await;
 
-    // The old site has a write that the standby lacks, so it keeps its data until an operator empties it.
+    // The old voters have a write that the standby lacks, so they fence themselves and keep their data until an
+    // operator wipes them.
     hosts.start(&[0, 1, 2]);
     for voter in 0..3 {
         hosts.until_waiting(voter, FENCED).await;

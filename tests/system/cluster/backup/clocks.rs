@@ -1,5 +1,5 @@
-//! Times that cannot be trusted: wrong clocks, crashes, and a backup that ends too early. A restore to a time gives the
-//! state of that time, or names the candidates.
+//! Tests of restores by time when timestamps are unreliable, because of wrong clocks, crashes, or a backup that ends
+//! too early. A restore must return the state at that time, or list the candidate revisions.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -11,7 +11,8 @@ use crate::support::server::{Launch, Server};
 
 pub(super) const HOUR: i64 = 3600;
 
-/// The time of day of a server.
+/// Controls a server's wall clock through a preloaded library. The path is a symlink whose target is the clock's offset
+/// in seconds.
 pub(super) struct Clock(PathBuf);
 
 impl Clock {
@@ -29,7 +30,8 @@ impl Clock {
     }
 }
 
-/// Puts the revisions 2 to 6. The clock is an hour ahead for revision 3. Returns the times after 3 and after 5.
+/// Writes revisions 2 to 6, with the server's clock an hour ahead for revision 3. Returns the true times after revision
+/// 3 and after revision 5.
 pub(super) async fn write_through_a_jump(backup: &Backup, mut launch: Launch) -> Option<[String; 2]> {
     let clock = Clock::install(&mut launch)?;
     let is_released = launch.program != crate::support::server::decklog_program();
@@ -77,7 +79,7 @@ async fn startup_with_a_wrong_clock_is_reported() {
     backup.verify().await.succeeds_with(&expected);
 }
 
-/// Each start with another first key writes a base, and prunes.
+/// Each restart with a different first key in the key file writes a full backup, and then prunes.
 #[tokio::test]
 async fn a_date_far_ahead_prunes_nothing() {
     let mut backup = Backup::in_dir();
@@ -94,7 +96,7 @@ async fn a_date_far_ahead_prunes_nothing() {
     backup.run(&["backup", "list", "URL"]).await.succeeds_with(&["full backups: 3,"]);
 }
 
-/// The second put follows a segment, so it is rarely saved before the crash.
+/// The second put comes right after a segment was written, so it is rarely saved before the crash.
 #[tokio::test]
 async fn a_crash_does_not_move_writes_in_time() {
     let backup = Backup::in_dir();

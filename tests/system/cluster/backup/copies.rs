@@ -1,4 +1,5 @@
-//! Data directories that were copied or moved, or whose revision was raised.
+//! Tests of which backup timeline a member writes after its data directory was copied or moved, or its revision was
+//! bumped.
 
 use std::fs;
 use std::path::Path;
@@ -22,7 +23,7 @@ async fn a_copy_and_its_original_keep_their_own_timelines() {
     copy(&original.data_dir(), &launch.data_dir());
     let mut copied = Server::launch(launch).await;
     assert!(copied.wait_for_log("wrote a full backup").await);
-    // So far, this may be a move.
+    // Until the original writes again, the copy looks like a moved directory, so a restore selects its timeline.
     backup.restore(&["--dry-run"]).await.succeeds_with(&["timeline 2,"]);
     let original = Server::launch(original).await;
     backup.wait_until_saved(1, put(&original, "k", "original").await).await;
@@ -50,7 +51,7 @@ async fn a_leader_with_a_moved_directory_starts_no_timeline() {
     assert!(!backup.path("timeline-2").exists());
 }
 
-/// As after a forced start, the member keeps its identity, and lacks the last saved write.
+/// As after a forced recovery, the member keeps its identity but lacks the last write in the backup.
 #[tokio::test]
 async fn a_bumped_revision_starts_a_descendant_timeline() {
     let backup = Backup::in_dir();

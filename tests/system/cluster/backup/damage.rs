@@ -1,4 +1,5 @@
-//! Missing, swapped and damaged objects, and wrong keys. Each is named, with the last point that can be restored.
+//! Tests with missing, swapped and corrupt backup objects, and with wrong keys. Each error must identify the object and
+//! the last usable restore point.
 
 use std::fs;
 use std::io::Write;
@@ -31,7 +32,7 @@ fn replaced(bytes: &[u8], old: &str, new: &str) -> Vec<u8> {
     [&bytes[..at], new.as_bytes(), &bytes[at + old.len()..]].concat()
 }
 
-/// Changes an object, and gives it the right digest. Returns the old digest and the new one.
+/// Changes an object and updates its trailing digest to match. Returns the old and new digests in hexadecimal.
 fn rewrite(path: &Path, change: impl FnOnce(&[u8]) -> Vec<u8>) -> [String; 2] {
     let bytes = fs::read(path).expect("the object exists");
     let old = &bytes[..bytes.len() - 32];
@@ -41,17 +42,17 @@ fn rewrite(path: &Path, change: impl FnOnce(&[u8]) -> Vec<u8>) -> [String; 2] {
         .map(|object| digest(&SHA256, object).as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Changes a text in the head of an object.
+/// Replaces text in an object's header, and updates the digest. Returns the old and new digests.
 fn forge(path: &Path, old: &str, new: &str) -> [String; 2] {
     rewrite(path, |object| replaced(object, old, new))
 }
 
-/// The ways to spoil an object, each with the word that names it.
+/// Gives the object `name` a defect: "missing", "unreadable", "damaged", or any other word to swap it for segment 1.
 pub(super) fn damage_object(backup: &Backup, name: &str, defect: &str) {
     let path = backup.path(name);
     match defect {
         "missing" => fs::remove_file(path).expect("the object exists"),
-        // Even root cannot read a folder as a file.
+        // Even root cannot read a directory as a file.
         "unreadable" => {
             fs::remove_file(&path).and_then(|()| fs::create_dir(&path)).expect("the object exists")
         }
@@ -62,7 +63,8 @@ pub(super) fn damage_object(backup: &Backup, name: &str, defect: &str) {
 
 #[tokio::test]
 async fn a_bad_segment_is_reported_with_the_last_restore_point() {
-    // The first has the revisions 4 to 6, and a base follows. Only the gap follows the second.
+    // Segment 5 holds revisions 4 to 6, and a full backup follows it. Segment 9 has no later full backup before the
+    // gap.
     for (number, last, wanted) in [(5, "3", "--revision=5"), (9, "6", "--revision=8")] {
         for defect in ["missing", "damaged", "swapped"] {
             let (backup, name) = (fixture::unpack("encrypted"), segment(number));
@@ -119,7 +121,7 @@ async fn a_full_backup_without_its_manifest_is_reported() {
     backup.restore(&[]).await.fails_with(&[&format!("{LAST_POINT}8 ")]);
 }
 
-/// An interrupted copy of the backup leaves this.
+/// An interrupted copy of the backup can leave full backups without the change log.
 #[tokio::test]
 async fn a_lost_change_log_is_a_fault() {
     let backup = fixture::unpack("plain");
@@ -130,7 +132,7 @@ async fn a_lost_change_log_is_a_fault() {
     backup.restore(&["--dry-run", "--revision=9"]).await.succeeds_with(&["Found:  revision 9 "]);
 }
 
-/// A pipe in the place of a part holds `verify` while the test prunes.
+/// One part of a full backup is replaced with a FIFO, which blocks `verify` while the test prunes objects.
 #[tokio::test]
 async fn pruning_during_verify_is_no_fault() {
     let backup = fixture::unpack("plain");
@@ -159,7 +161,7 @@ async fn pruning_during_verify_is_no_fault() {
 async fn a_new_full_backup_bypasses_a_damaged_change_log() {
     let backup = Backup::in_dir();
     let mut server = backup.serve(&[]).await;
-    // A restart finds the first damage, and a request follows the second.
+    // The first corruption is found by a restart. After the second, the operator requests a full backup.
     for is_restarted in [true, false] {
         let newest = || fs::read_dir(backup.path("timeline-1/log/0000000")).expect("the log exists").count();
         backup.wait_until_saved(1, put(&server, "key", "lost").await).await;
@@ -186,7 +188,7 @@ async fn forged_objects_are_refused() {
     forge(&backup.path(&segment(13)), "\"log_bytes\":", "\"log_bytes\":1");
     backup.restore(&[]).await.fails_with(&["0013 is damaged: it was modified after encryption"]);
 
-    // Without a key, only the chain shows that the objects do not belong together.
+    // In an unencrypted backup, only the chain of digests shows that the objects do not belong together.
     let backup = fixture::unpack("plain");
     forge(&backup.path(&segment(4)), "\"log_bytes\":", "\"log_bytes\":1");
     backup.verify().await.fails_with(&["0005 is swapped: it belongs to a different history"]);
@@ -196,7 +198,7 @@ async fn forged_objects_are_refused() {
     backup.restore(&[]).await.fails_with(&["has format 2, which needs a newer version"]);
 }
 
-/// A server with a bug could write such a log: every object is whole, but one value is wrong.
+/// A buggy server could write a change log in which every object is intact but one value is wrong.
 #[tokio::test]
 async fn verify_finds_a_log_with_a_wrong_value() {
     let backup = fixture::unpack("plain");

@@ -1,23 +1,26 @@
-//! A backup in format 1, which every later version must open. Never write it again: add another one instead.
+//! Stored backups in format 1, which every later version must open. Never regenerate an archive; add another one
+//! instead.
 //!
-//! The archive has two backups of the same history, `plain` and `encrypted`. Each restart ended a segment.
+//! `format-1.tar.gz` holds two backups of the same history, `plain` and `encrypted`. Each restart of the server that
+//! wrote them ended a segment.
 //!
 //! | revision | change | objects |
 //! | --- | --- | --- |
-//! | 1 | a new cluster | first base |
+//! | 1 | a new cluster | first full backup |
 //! | 2, 3 | `a=1`, and a key and value that are not text | |
 //! | 4 | lease 7 with a TTL of 9000 s and the key `leased`; the user alice with the role reader | |
-//! | 5, 6 | `a=2`, `b=1` | second base |
+//! | 5, 6 | `a=2`, `b=1` | second full backup |
 //! | 7 | lease 7 is revoked | |
 //! | 8 | `a` is deleted | |
-//! | 9 | `c=1`, without a backup | gap, third base |
+//! | 9 | `c=1`, without a backup | gap, third full backup |
 //! | 10 | `d=1` | |
 //!
-//! A second archive has `with-times`, whose segments have the optional fields `author` and `times`. It has `a=1`, `a=2`
-//! right before a crash, and `a=3` after the restart.
+//! `format-1-times.tar.gz` holds `with-times`, whose segments have the optional fields `author` and `times`. Its
+//! history is `a=1`, `a=2` right before a crash, and `a=3` after the restart.
 //!
-//! A third one has two chains of a restore, each with `a=1` in timeline 1 and `a=2` in timeline 2. The segments of
-//! `chain-with-origins` have the optional field `origin`. `chain` is from the release before that field.
+//! `format-1-chains.tar.gz` holds two backups of a cluster that was restored once, each with `a=1` in timeline 1 and
+//! `a=2` in timeline 2. The segments of `chain-with-origins` have the optional field `origin`. `chain` is from the
+//! release before that field.
 
 use std::process::Command;
 
@@ -25,7 +28,7 @@ use super::{Backup, KEY, State};
 
 const NON_TEXT_PAIR: &str = r"bin\xff\n=\x00\x01";
 
-/// Unpacks one of the backups.
+/// Unpacks the stored backup `name` into a temporary directory.
 pub(super) fn unpack(name: &str) -> Backup {
     let mut backup = Backup::in_dir();
     let file = match name {

@@ -1,4 +1,5 @@
-//! An empty founder with `auto` takes only the right data, and otherwise names a step that works.
+//! Tests that an empty initial member in auto mode restores automatically only if the right data is unambiguous. In
+//! other cases, it waits and suggests a step that works.
 
 use std::fs;
 use std::process::Command;
@@ -28,14 +29,15 @@ async fn launch_until_full_backup(launch: Launch) -> Server {
     server
 }
 
-/// Starts a founder that must wait for this reason, and ends it. Returns its log.
+/// Starts an initial member, checks that it logs `reason` without initializing its data directory, and kills it.
+/// Returns its log output.
 async fn assert_waits(launch: &Launch, reason: &str) -> String {
     assert!(Server::spawn(launch.clone()).wait_for_log(reason).await, "{reason}: {}", launch.log());
     assert!(!launch.data_dir().join("member/decklog.json").exists());
     launch.log()
 }
 
-/// The flag that a log offers for some data.
+/// Returns the flag that the log output suggests for restoring the data described by `data`.
 #[track_caller]
 fn suggested_flag<'a>(log: &'a str, data: &str) -> &'a str {
     let before = log.split_once(&format!(" for {data}")).unwrap_or_else(|| panic!("{data}: {log}")).0;
@@ -61,7 +63,7 @@ async fn a_drill_on_the_same_target_needs_a_choice() {
     assert_eq!(state_of(&production).await.texts(), ["k=2"]);
     assert_eq!(put(&production, "k", "3").await, 4_000_000_001);
 
-    // The code stays set, and the next disaster needs no operator.
+    // The `--accept-restore` code stays set, and the next loss of all data needs no operator.
     let launch = stop_and_wipe(production).await;
     backup.restore_member(&launch, &["--dry-run"]).await.succeeds_with(&["timeline 3,"]);
     assert_eq!(state_of(&Server::launch(launch).await).await.texts(), ["k=3"]);
@@ -101,7 +103,7 @@ async fn a_damaged_end_is_accepted_once() {
     let log = server.launch.log();
     assert!([r#""date":"2026-12-2"#, r#""age":""#, r#""keys":3"#].iter().all(|it| log.contains(it)), "{log}");
 
-    // The restored cluster is lost before its first base, or even before its first segment.
+    // Simulate losing the restored cluster before its first full backup, and then even before its first segment.
     let launch = stop_and_wipe(server).await;
     fs::remove_dir_all(backup.path("timeline-2/base")).expect("the folder exists");
     suggested_flag(
@@ -183,7 +185,7 @@ async fn invalid_restore_flags_fail_startup() {
     }
 }
 
-/// The founder has its own mounts, and its own fstab.
+/// The member runs in a private mount namespace with a separate `/etc/fstab`.
 #[tokio::test]
 async fn bootstrap_waits_for_backup_mount() {
     let can_mount = Command::new("unshare").args(["--mount", "test", "-f", "/etc/fstab"]).output();
@@ -197,7 +199,7 @@ async fn bootstrap_waits_for_backup_mount() {
     fs::write(table, format!("{} {} none bind 0 0\n", share.url, backup.url)).expect("the table is written");
     let start = r#"exec unshare --mount sh -c 'mount --bind fstab /etc/fstab && exec "$0" "$@"'"#;
     let text = format!("#!/bin/sh\n{start} '{}' \"$@\"\n", decklog_program().display());
-    // A file that this process has open for writing could not be run.
+    // Let `install` create the executable, because a file that this process has open for writing cannot be run.
     fs::write(script.with_extension("txt"), text).expect("the script is written");
     let copied = Command::new("install").arg(script.with_extension("txt")).arg(&script).status();
     assert!(copied.expect("install runs").success());

@@ -1,10 +1,11 @@
-//! Members with other keys than their backup has. No member writes what the others cannot read, or what all can.
+//! Tests with members whose encryption keys differ from the backup's. No member may add objects that use a different
+//! key, or unencrypted objects, to an encrypted backup.
 
 use super::{Backup, KEY, OTHER_KEY, put};
 use crate::cluster::members::{Cluster, Options};
 use crate::support::server::{Launch, Server};
 
-/// The member without the key even leads.
+/// The backup continues even while a member without the key is the leader.
 #[tokio::test]
 async fn members_without_the_key_write_nothing() {
     let (mut backup, mut other) = (Backup::in_dir(), Backup::in_dir());
@@ -44,7 +45,7 @@ async fn a_lost_key_file_never_disables_encryption() {
     backup.set_keys(KEY);
     let mut launch = backup.serve(&[]).await.stop().await;
     let text = "encrypted with the key 6930a35726d81108, which this member lacks";
-    // Another cluster may have been restored from this backup.
+    // A different cluster without the key must not write either, because it may have been restored from this backup.
     let mut restored = backup.launch(&[]);
     restored.variables.clear();
     assert!(Server::launch(restored).await.wait_for_log(text).await);

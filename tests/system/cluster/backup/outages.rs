@@ -1,4 +1,5 @@
-//! Targets that are gone, full or silent. The server serves on, tells of it, and the backup recovers by itself.
+//! Tests with backup targets that are missing, full or unresponsive. The server must keep serving and report the
+//! outage, and the backup must recover automatically.
 
 use std::fs;
 use std::net::TcpListener;
@@ -14,7 +15,7 @@ use crate::support::until::until;
 
 const FAILURES: &str = "decklog_backup_failures_total";
 
-/// Puts a file in the place of the backup, so that even root cannot write there.
+/// Replaces the backup directory with a regular file, so that even root cannot write to the backup.
 fn break_target(backup: &Backup) {
     fs::rename(&backup.url, backup.dir.path().join("away")).expect("the backup exists");
     fs::write(&backup.url, "").expect("the file can be written");
@@ -42,7 +43,7 @@ async fn an_outage_is_reported_and_leaves_no_gap() {
     assert_eq!(backup.restored_state(&["--revision", &during.to_string()]).await.texts(), ["during=1"]);
 }
 
-/// The writes exceed the buffer of this memory limit, so the server must drop some.
+/// The writes overflow the backup buffer that this memory limit allows, so the server must drop some from the backup.
 #[tokio::test]
 async fn a_long_outage_leaves_a_gap() {
     let backup = Backup::in_dir();
@@ -95,7 +96,7 @@ async fn a_deleted_target_gets_a_new_full_backup_on_request() {
     assert_eq!(server.metric(GAPS), 1.0);
 }
 
-/// The folder of a share that is not mounted is empty.
+/// An unmounted network share looks like an empty directory.
 #[tokio::test]
 async fn a_member_waits_for_the_mount_of_its_backup() {
     let backup = Backup::in_dir();
@@ -109,7 +110,7 @@ async fn a_member_waits_for_the_mount_of_its_backup() {
     assert_eq!(server.metric(GAPS), 0.0);
 }
 
-/// New credentials need such a restart.
+/// Operators restart a member during an outage to give it new credentials, for example.
 #[tokio::test]
 async fn clean_restarts_during_an_outage_leave_no_gap() {
     let backup = Backup::in_dir();
@@ -136,7 +137,7 @@ async fn an_early_shutdown_leaves_a_full_backup_or_a_warning() {
     assert_ne!(backup.restore(&["--dry-run"]).await.succeeded, has_warned);
 }
 
-/// With this limit, the buffer has 5 MiB. The deletion has 6 MB.
+/// With this memory limit, the backup buffer holds 5 MiB. The deleted keys total 6 MB.
 #[tokio::test]
 async fn a_large_deletion_leaves_no_gap() {
     let backup = Backup::in_dir();
@@ -155,7 +156,7 @@ async fn a_large_deletion_leaves_no_gap() {
     backup.restore(&["--dry-run", "--revision", &before.to_string()]).await.succeeds_with(&["keys: 60"]);
 }
 
-/// The socket takes connections, and never answers.
+/// The target's socket accepts connections but never responds.
 #[tokio::test]
 async fn a_silent_target_blocks_neither_startup_nor_shutdown() {
     let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");

@@ -1,4 +1,4 @@
-//! Old objects are removed, and a crash at any step of that leaves a backup that restores.
+//! Tests that old backup objects are pruned, and that a crash at any step of pruning leaves a restorable backup.
 
 use std::fs;
 
@@ -8,7 +8,8 @@ use crate::support::server::Server;
 use crate::support::small_disk::SmallDisk;
 use crate::support::until::until;
 
-/// Each start with another first key writes a base. Returns the backup with the newest revision.
+/// Writes three full backups, by restarting a server twice with a different first key. Returns the backup, the running
+/// server and the newest revision.
 async fn with_three_full_backups(mut backup: Backup) -> (Backup, Server, i64) {
     backup.set_keys(KEY);
     let mut server = backup.serve(&[]).await;
@@ -60,7 +61,7 @@ async fn pruning_frees_space_on_a_full_target() {
     drop((server, disk));
 }
 
-/// Each start removes one more file, and is killed before the next.
+/// On each run, the server removes one object, and a preloaded library kills it before it removes a second.
 #[tokio::test]
 async fn a_crash_while_pruning_loses_nothing() {
     let (backup, server, newest) = with_three_full_backups(Backup::in_dir()).await;

@@ -1,4 +1,4 @@
-//! A damaged backup gives what it still has, and each refusal names a step that works.
+//! Tests that the intact parts of a damaged backup can be restored, and that each refusal suggests a step that works.
 
 use std::fs;
 
@@ -25,7 +25,7 @@ async fn a_hole_without_entries_is_bridged() {
     for defect in ["missing", "damaged", "unreadable"] {
         let backup = fixture::unpack("encrypted");
         let intact = backup.restored_state(&["--revision=8"]).await;
-        // The segment of the second base has no entries.
+        // Segment 7, at which the second full backup was taken, has no entries.
         fs::remove_dir_all(backup.path("timeline-1/base/0000000007")).expect("the base exists");
         damage_object(&backup, &segment(7), defect);
         assert_eq!(backup.restored_state(&["--revision=8"]).await, intact);
@@ -75,7 +75,7 @@ async fn a_rescue_survives_a_lost_full_backup_and_lease() {
     assert!(server.wait_for_log("wrote a full backup").await);
     backup.run(&["ctl", &endpoint, "put", "new", "1", "--lease", lease]).await.succeeds_with(&["OK"]);
     backup.wait_until_saved(1, 3).await;
-    // A clean stop would write a checkpoint, which brings the lease into the log.
+    // A clean shutdown would write a lease checkpoint, which would add the lease to the change log.
     server.kill();
     for full_backup in fs::read_dir(backup.path("timeline-1/base")).expect("the folder exists") {
         fs::remove_file(full_backup.expect("a base").path().join("000000")).expect("the part exists");

@@ -1,4 +1,5 @@
-//! Random moments of a cluster under load, with compactions and killed leaders. Each restores to exactly its state.
+//! Tests that random restore points each restore exactly the state that the cluster had then. The cluster is under
+//! load, compacts, and loses leaders.
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::auth_client::AuthClient;
@@ -19,7 +20,7 @@ use crate::support::until::{until, wait_for};
 const WRITERS: u64 = 12;
 const ROUNDS: i64 = 3;
 const POINTS_PER_ROUND: i64 = 3;
-/// Leases have the ids from 1 to this. Writers attach keys to them, whether they exist or not.
+/// Lease IDs range from 1 to this value. Writers attach keys to these leases whether or not they exist.
 const LEASES: i64 = 4;
 
 #[tokio::test]
@@ -47,13 +48,13 @@ pub(super) async fn check_random_points(mut backup: Backup) {
         let (newest, _) = points[points.len() - 1];
         let compaction = pb::CompactionRequest { revision: newest, physical: false };
         drop(KvClient::new(channel(&cluster.urls()[member])).compact(compaction).await);
-        // The newest moments are not saved yet, so the next leader must do that.
+        // The newest restore points are not saved yet, so the next leader must save them.
         let leader = cluster.leader().await;
         cluster.kill(leader);
         backup.wait_until_saved(1, newest).await;
         cluster.launch(leader).await;
         if round == 0 {
-            // Another first key causes a second base, so that `verify` has a hash to compare.
+            // Changing the first key causes a second full backup, which gives `verify` a hash to compare.
             backup.set_keys([OTHER_KEY, KEY].join("\n"));
             for member in 0..3 {
                 cluster.stop(member).await;
@@ -81,7 +82,8 @@ pub(super) async fn check_random_points(mut backup: Backup) {
     }
 }
 
-/// Writes for ever. Requests may fail. Concurrent ones share entries, so moments fall within these.
+/// Sends random transactions forever, ignoring failures. Concurrent requests share raft entries, so a sampled revision
+/// can fall in the middle of an entry.
 async fn write(channel: Channel, mut random: SmallRng) {
     let mut kv = KvClient::new(channel);
     loop {
@@ -113,11 +115,11 @@ async fn write(channel: Channel, mut random: SmallRng) {
     }
 }
 
-/// Changes leases and users. Returns a random revision after that, with its state.
+/// Changes some leases and users. Returns a random later revision and the cluster's state at that revision.
 async fn sample_point(cluster: &Cluster, member: usize, random: &mut SmallRng) -> (i64, State) {
     let channel = channel(&cluster.urls()[member]);
     cluster.put_at(member, "mark", "").await;
-    // Refused changes do no harm: the state is read afterwards.
+    // Rejected changes are harmless, because the expected state is read afterwards.
     let (mut leases, mut auth) = (LeaseClient::new(channel.clone()), AuthClient::new(channel.clone()));
     for _ in 0..2 {
         let (id, ttl) = (random.random_range(1..=LEASES), random.random_range(1000..2000));

@@ -1,4 +1,4 @@
-//! `decklog restore` as people use it: times, clusters, snapshots for etcd, and mistakes.
+//! Tests of `decklog restore` as operators use it: time formats, whole clusters, snapshots for etcd, and mistakes.
 
 use std::fs;
 use std::process::Command;
@@ -77,7 +77,7 @@ async fn times_are_read_as_people_type_them() {
     }
 }
 
-/// The members are restored one after another, while the first ones already write to the same backup.
+/// The last member is restored while the first two are already running and writing to the same backup.
 #[tokio::test]
 async fn a_cluster_is_restored_to_an_earlier_revision() {
     let backup = Backup::in_dir();
@@ -118,7 +118,7 @@ async fn a_cluster_is_restored_to_an_earlier_revision() {
     let bumped = backup.restore(&["--dry-run", "--timeline=2", "--bump-revision=1500000000"]).await;
     bumped.succeeds_with(&["at revision 6000000000."]);
 
-    // Timeline 2 began at another moment, so this restore has only one meaning.
+    // Timeline 2 started from a different restore point, so this restore is unambiguous without `--point`.
     cluster.kill(2);
     cluster.delete_data(2);
     let other = backup.restore_member(cluster.launch_of_stopped(2), &[&format!("--revision={bad}")]).await;

@@ -1,4 +1,5 @@
-//! Backups in a real S3 server, SeaweedFS. Every process gets its endpoint and its keys, so none looks for a role.
+//! Tests of backups in a real S3 server, SeaweedFS. Every process gets an explicit endpoint and credentials, so none
+//! looks for a cloud instance role.
 
 mod seaweedfs_faults;
 
@@ -30,7 +31,8 @@ struct S3 {
     authority: (TempDir, Authority),
 }
 
-/// A backup at a server with the keys of the tests. A secret from a file often ends with a line break.
+/// Returns a new backup at this S3 endpoint, with the test credentials. The secret ends with a line break, as secrets
+/// read from files often do.
 pub(super) fn backup_at(endpoint: &str) -> Backup {
     let variables = [
         ("AWS_ENDPOINT_URL", endpoint),
@@ -121,7 +123,7 @@ async fn seaweedfs_needs_trust_and_the_right_secret() {
     assert!(!server.launch.log().contains("a-wrong-one"));
 }
 
-/// Some servers answer every put with a success.
+/// Some S3 servers report success for every PUT, even if the object exists and `If-None-Match` is set.
 #[tokio::test]
 async fn a_server_that_overwrites_objects_is_refused() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
@@ -175,7 +177,7 @@ async fn retries_of_an_unreachable_target_are_logged_only_for_debugging() {
     let backup = backup_at(&format!("http://127.0.0.1:{}", free_port()));
     for (level, shows_retries) in [("--log-level=info", false), ("--log-level=debug", true)] {
         let mut server = Server::launch(backup.launch(&[level])).await;
-        // The member reports this error after the library's last retry.
+        // The member reports this error after the S3 client library's last retry.
         assert!(server.wait_for_log("after 3 retries").await, "{}", server.launch.log());
         assert_eq!(server.launch.log().contains("backing off"), shows_retries, "{}", server.launch.log());
     }

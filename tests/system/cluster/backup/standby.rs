@@ -1,4 +1,5 @@
-//! A standby that writes the backup of an etcd cluster: it returns by snapshot, is replaced, or is ahead of its voters.
+//! Tests of a standby that writes the backup, mostly of an etcd cluster. The standby catches up by snapshot, is
+//! replaced, or is ahead of voters that lost data.
 
 use std::time::Instant;
 
@@ -14,7 +15,7 @@ use crate::support::scrape::Scrape;
 use crate::support::until::until;
 use crate::support::{bad_disk, http_client};
 
-/// etcd keeps 5,000 entries for a member that lags.
+/// Enough writes to require a snapshot, because etcd retains 5,000 entries for a lagging member.
 const MISSED_WRITES: usize = 5500;
 const TRUNCATE_LOG_OFTEN: &str = "--snapshot-count=100";
 const DIVERGED: &str = "decklog_standby_diverged";
@@ -56,7 +57,8 @@ async fn a_reattached_standby_continues_its_timeline() {
     let id = status.expect("it responds").into_inner().header.expect("it has a header").member_id;
     standby.stop().await;
     ctl(&url, &format!("member remove {id:x}")).await;
-    // The next standby can compare no effect: the saved value is compacted, and its entry is cut from the log.
+    // Leave the next standby nothing to compare with the backup: the last saved value is compacted, and its entry is
+    // truncated from the raft log.
     write_many(&voters[0], MISSED_WRITES, 10).await;
     ctl(&url, &format!("compact --physical {}", put(&voters[0], "last", "overwritten").await)).await;
 
@@ -75,7 +77,8 @@ async fn attach(backup: &Backup, voter: &Server, flags: &[&str]) -> Server {
     standby
 }
 
-/// Starts the only voter from an old copy of its data, beside a standby with these flags.
+/// Restarts the only voter from an old copy of its data, and checks that a standby with these flags reports the
+/// divergence.
 async fn check_reverted_voter(binary: &Path, flags: &[&str]) {
     let (backup, (mut voters, _certificates)) = (Backup::in_dir(), start_voters(binary, 1, &[]).await);
     let (voter, copy) = (voters.remove(0), backup.dir.path().join("copy"));
@@ -87,7 +90,7 @@ async fn check_reverted_voter(binary: &Path, flags: &[&str]) {
         put(&voter, "abandoned", number.to_string()).await;
     }
     backup.wait_until_saved(1, put(&voter, "abandoned", "last").await).await;
-    // After a restart, the standby's log has only the entries that it must keep.
+    // After a restart, the standby's raft log holds only the entries that it must retain.
     let standby = Server::launch(standby.stop().await).await;
     let launch = voter.kill();
     fs::remove_dir_all(launch.data_dir()).expect("the data is removed");
@@ -98,7 +101,7 @@ async fn check_reverted_voter(binary: &Path, flags: &[&str]) {
     until("the standby reports its divergence", async || standby.metric(DIVERGED) == 1.0).await;
     assert_eq!([probe(&standby, "/readyz"), probe(&standby, "/livez")], [503, 200]);
     assert!(standby.launch.log().contains("started from an old copy"), "{}", standby.launch.log());
-    // No read barrier succeeds, but the standby must still tell why.
+    // After another restart, no read barrier succeeds, but the standby must still report why.
     let mut standby = Server::spawn(standby.stop().await);
     assert!(standby.wait_for_log("has stopped its backup").await);
     until("the restarted standby reports its divergence", async || {
@@ -122,7 +125,7 @@ async fn a_standby_reports_a_reverted_etcd() {
     check_reverted_voter(&etcd, &[SHORT_LOG]).await;
 }
 
-/// With its whole log, the standby finds an entry that differs from the leader's.
+/// The standby retains its whole raft log, so it finds an entry that conflicts with the leader's.
 #[tokio::test]
 async fn a_standby_with_a_long_log_reports_a_reverted_etcd() {
     let Some(etcd) = peer_or_skip("a standby of a reverted etcd", "etcd-oldest") else { return };
@@ -145,8 +148,8 @@ async fn a_crash_of_the_only_etcd_is_no_divergence() {
     assert_eq!(standby.metric(DIVERGED), 0.0);
 }
 
-/// The standby's file for the snapshot has this fault until etcd has counted this many failed transfers. Returns the
-/// seconds until then.
+/// Injects the disk fault `fault` into the standby's snapshot file until etcd has counted `failures` failed transfers.
+/// Returns how many seconds that took.
 async fn seconds_until_failures(fault: &str, failures: f64) -> Option<u64> {
     let etcd = peer_or_skip("a standby with a faulty disk", "etcd")?;
     let (voters, _certificates) = start_voters(&etcd, 1, &[TRUNCATE_LOG_OFTEN]).await;
@@ -171,7 +174,7 @@ async fn seconds_until_failures(fault: &str, failures: f64) -> Option<u64> {
     })
     .await;
     let seconds = started.elapsed().as_secs();
-    // An open transfer would block this.
+    // A snapshot transfer that was still open would block the defragmentation.
     ctl(&voters[0].launch.client_url(), "defrag").await;
     bad_disk::clear(dir.path());
     standby.wait_until_it_serves().await;
@@ -181,7 +184,7 @@ async fn seconds_until_failures(fault: &str, failures: f64) -> Option<u64> {
 
 #[tokio::test]
 async fn a_full_standby_pauses_between_snapshots() {
-    // A heartbeat response that was already on its way can draw one snapshot without a pause.
+    // A heartbeat response that was already in flight can trigger one more snapshot without a pause.
     let Some(seconds) = seconds_until_failures("full", 3.0).await else { return };
     assert!(seconds >= 5, "three snapshots in {seconds} s");
 }

@@ -1,4 +1,4 @@
-//! `decklog restore --into`: keys come back while the cluster runs.
+//! Tests of `decklog restore --into`, which restores keys into a running cluster.
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
@@ -71,7 +71,7 @@ async fn a_stopped_backup_overwrites_nothing_by_default() {
     undo(&["--prefix=key", "--revision=2"]).await.succeeds_with(&["Keys restored: 1"]);
 }
 
-/// The comparison reads the cluster in pages.
+/// Uses enough keys that the comparison with the backup reads the cluster in several pages.
 #[tokio::test]
 async fn many_keys_come_back() {
     let backup = Backup::in_dir();
@@ -87,7 +87,7 @@ async fn many_keys_come_back() {
     assert_eq!(state_of(&server).await.texts(), before);
 }
 
-/// The condition of a write adds to its size, so a value that once fitted is too large.
+/// A restoring write includes a comparison, which makes the request larger, so a value that once fitted is rejected.
 #[tokio::test]
 async fn a_refused_key_stops_no_other() {
     let backup = Backup::in_dir();
@@ -114,12 +114,12 @@ async fn a_refused_key_stops_no_other() {
     let refused = format!("refused               {large}: etcdserver: request is too large");
     backup.restore(&flags).await.fails_with(&[&refused, "Keys restored: 102", "--max-request-bytes"]);
     let state = state_of(&server).await;
-    // A lease is granted only when its key is due, which is after the keys without a lease.
+    // A lease is granted only when its key is restored, which happens after the keys without a lease.
     assert_eq!((state.pairs.len(), state.leases), (102, vec![(6, 900)]));
     assert_eq!(state.pairs.iter().max_by_key(|pair| pair.mod_revision).expect("some keys").lease, 6);
 }
 
-/// A snapshot that was meant for one prefix would have all secrets.
+/// If these flags were ignored, a snapshot that was meant for one prefix would contain all keys, including secrets.
 #[tokio::test]
 async fn other_outputs_refuse_the_flags_of_an_undo() {
     let backup = Backup::in_dir();
@@ -204,7 +204,7 @@ async fn a_time_after_a_recovery_needs_no_timeline() {
             .succeeds_with(&[&format!(", timeline {timeline}, keys: 1")]);
     }
 
-    // A cluster that began empty has replaced none of them.
+    // A cluster that started empty supersedes no earlier timeline, so a time is ambiguous again.
     let unrelated = backup.serve(&[]).await;
     backup.wait_until_saved(4, put(&unrelated, "key", "other").await).await;
     let time = chrono::Utc::now().to_rfc3339();

@@ -1,4 +1,5 @@
-//! The first release with a continuous backup, next to this one. Each reads and continues the objects of the other.
+//! Tests the current build together with the first release that had a continuous backup. Each must read and continue
+//! the other's backup.
 
 use std::path::PathBuf;
 
@@ -31,11 +32,12 @@ async fn old_and_new_members_share_a_timeline() {
         let verified = backup.run_binary(binary, &["backup", "verify", "URL"]).await;
         let text = &verified.succeeds_with(&["intact"]).text;
         assert!(!text.contains("GAP") && !text.contains("timeline 2"), "{text}");
-        // A follower that writes the segment has applied the put a little after the leader has answered.
+        // If a follower writes the segment, its timestamp is slightly later than the leader's response, so the restore
+        // may select the previous revision.
         for (revision, time) in &times {
             let result =
                 backup.run_binary(binary, &["restore", "--from", "URL", "--dry-run", "--time", time]).await;
-            // On a busy machine, a follower cannot vouch for its times.
+            // On a busy machine, a follower may mark its timestamps as unreliable.
             if result.text.contains("have no sure times")
                 || result.text.contains("have unreliable timestamps")
             {
@@ -48,7 +50,7 @@ async fn old_and_new_members_share_a_timeline() {
     }
 }
 
-/// That release wrote the wrong time without a mark.
+/// The old release stored a wrong timestamp without marking it as unreliable.
 #[tokio::test]
 async fn a_wrong_clock_in_an_old_backup_is_reported() {
     let backup = Backup::in_dir();

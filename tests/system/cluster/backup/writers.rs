@@ -1,4 +1,5 @@
-//! Several writers of one backup: members that step in for their leader, and clusters with the same ids.
+//! Tests with several writers of one backup: followers that write instead of their leader, and separate clusters with
+//! the same IDs.
 
 use super::{Backup, UNSAVED, now, put, state_of};
 use crate::cluster::faults::replace_member;
@@ -8,7 +9,7 @@ use crate::support::until::until;
 
 const LAST_SAVE: &str = "decklog_backup_last_save_timestamp_seconds";
 
-/// A member with the same ids as the other one, and no data.
+/// Returns the settings for an empty member that gets the same cluster and member IDs as `launch`.
 fn with_same_ids(launch: &Launch) -> Launch {
     let mut duplicate = Launch { variables: launch.variables.clone(), ..Launch::new(&launch.program, &[]) };
     let url = launch.peer_url();
@@ -23,7 +24,8 @@ async fn clusters_with_equal_ids_get_separate_timelines() {
     check_equal_ids(Backup::in_dir()).await;
 }
 
-/// Both have the same ids, indexes, terms and revisions. Only their values differ.
+/// Runs two clusters whose IDs, raft indexes, terms and revisions are equal, so that only their values differ. Checks
+/// that each writes a separate timeline.
 pub(super) async fn check_equal_ids(backup: Backup) {
     let first = backup.serve(&[]).await;
     let second = Server::launch(with_same_ids(&first.launch)).await;
@@ -35,7 +37,8 @@ pub(super) async fn check_equal_ids(backup: Backup) {
     for timeline in [1, 2] {
         backup.wait_until_saved(timeline, 22).await;
     }
-    // After a restart, only the store shows which of the two equal positions is the own one.
+    // Both timelines end at the same raft position, so after a restart only the store shows which one belongs to this
+    // member.
     let first = Server::launch(first.stop().await).await;
     backup.wait_until_saved(1, put(&first, "restarted", "first").await).await;
     let states = [state_of(&first).await, state_of(&second).await];
@@ -45,7 +48,7 @@ pub(super) async fn check_equal_ids(backup: Backup) {
     assert_eq!(backup.restored_state(&["--timeline=2"]).await, states[1]);
 }
 
-/// The newest state is then an empty one, which no user wants.
+/// After a wipe, the newest timeline is empty, so a restore must not select it by default.
 #[tokio::test]
 async fn a_wiped_cluster_does_not_hide_the_old_one() {
     let backup = Backup::in_dir();
@@ -61,7 +64,7 @@ async fn a_wiped_cluster_does_not_hide_the_old_one() {
     assert_eq!(backup.restored_state(&["--timeline=1"]).await.texts(), ["key=old"]);
 }
 
-/// The twin has the same ids, began with the same write, and is further.
+/// The second cluster has the same IDs and the same first write as the first cluster, and a longer history.
 #[tokio::test]
 async fn a_cluster_with_equal_ids_does_not_take_over_a_timeline() {
     let backup = Backup::in_dir();
@@ -98,7 +101,7 @@ async fn a_busy_drill_is_never_preferred_to_idle_production() {
     }
 }
 
-/// So it is while the leader runs etcd or an earlier release.
+/// A leader writes no backup while it runs etcd or an earlier release, for example.
 #[tokio::test]
 async fn followers_step_in_for_a_leader_without_backup() {
     let backup = Backup::in_dir();
@@ -119,7 +122,8 @@ async fn followers_step_in_for_a_leader_without_backup() {
     assert_eq!(backup.restored_state(&[]).await.texts(), ["key=2"]);
 }
 
-/// A member that cannot read the target reports a backlog, even if another one saves all. So alerts need this time, too.
+/// A member that cannot read the target reports a backlog even if another member saves everything, so alerts also need
+/// the time of the last save.
 #[tokio::test]
 async fn a_member_reports_the_time_of_its_last_save() {
     let backup = Backup::in_dir();
@@ -129,7 +133,7 @@ async fn a_member_reports_the_time_of_its_last_save() {
     until("the time is that of the put", async || server.metric(LAST_SAVE) >= before).await;
 }
 
-/// The new member gets a snapshot, so its buffer begins in the middle of the history.
+/// The new member receives a snapshot, so its backup buffer starts in the middle of the history.
 #[tokio::test]
 async fn a_member_that_joined_later_continues_the_log() {
     let (backup, options) = (Backup::in_dir(), Options::without_reconfig_check(0));
@@ -148,7 +152,8 @@ async fn a_member_that_joined_later_continues_the_log() {
     assert_eq!(backup.restored_state(&[]).await.texts(), ["before=1", "joined=1", "leads=1"]);
 }
 
-/// A lone member loses its buffer in a crash. Its log may have those entries, or else a new base follows.
+/// A single member loses its backup buffer in a crash. Either its WAL still has the unsaved entries, or it writes a new
+/// full backup.
 #[tokio::test]
 async fn a_lone_member_continues_after_a_crash() {
     let backup = Backup::in_dir();

@@ -1,4 +1,4 @@
-//! Puts, deletions, transactions and reads of keys that all clients share.
+//! A load client that sends puts, deletions, transactions and reads for the keys that all clients share.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::cluster::recorder::{Caller, Recorder};
 /// The longest pause between requests. It leaves processor time for other processes.
 const MAX_PAUSE_MS: u64 = 8;
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(20);
-/// The greatest distance of reads of the past from the newest revision.
+/// How far a historical read may go back from the newest revision.
 const MAX_REVISIONS_BACK: i64 = 300;
 
 pub struct KvLoad {
@@ -85,7 +85,7 @@ impl KvLoad {
         Ok(())
     }
 
-    /// Reads all keys: the newest ones, those that this member has, or those of an older revision.
+    /// Reads the range of shared keys with a linearizable read, a serializable read, or a read at an older revision.
     async fn range(&mut self) -> Result<(), Status> {
         let mut request = pb::RangeRequest {
             key: PREFIX.into(),

@@ -1,5 +1,5 @@
-//! Leases with one key each. They are kept alive for a while, then revoked or left to expire. Until a lease expires,
-//! neither it nor its key may disappear.
+//! A load client that grants leases with one key each. It keeps each lease alive for a while, and then revokes it or
+//! lets it expire. It checks that neither the lease nor its key disappears before the TTL has passed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,7 +84,7 @@ impl LeaseLoad {
         }
     }
 
-    /// Fails if a lease is gone before its time is over.
+    /// Panics if a lease has disappeared before `expires_ns`.
     fn check_lifetime(&self, exists: bool, id: i64, expires_ns: u64) {
         let now_ns = self.recorder.now_ns();
         assert!(

@@ -1,4 +1,5 @@
-//! Watchers that resume after a lost stream, at the same member or at another one, until they have all events.
+//! A load client that watches keys. After it loses a stream, it resumes at the same or another member, until it has all
+//! events.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -29,7 +30,7 @@ pub struct WatchLoad {
     pub recorder: Arc<Recorder>,
     pub create: pb::WatchCreateRequest,
     pub watcher: Watcher,
-    /// The watcher ends when it has all events through this revision.
+    /// The watcher stops when it has all events through this revision.
     pub last_revision: Arc<AtomicI64>,
 }
 

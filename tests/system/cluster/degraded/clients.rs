@@ -1,4 +1,5 @@
-//! The clients of a sick member continue at the others, and its probes still answer. Member 0 is the sick one.
+//! Tests that the clients of an unhealthy member fail over to its peers, and that it still responds to probes. Member 0
+//! is the unhealthy member.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -43,7 +44,8 @@ fn command(binary: &Path, endpoints: &[String], args: &str) -> Command {
     command
 }
 
-/// The members' links run on the test's thread, so the command must not block it.
+/// Runs a command on another thread, because the test's thread forwards the traffic between the members. Returns its
+/// output.
 async fn run(mut command: Command) -> String {
     let output = spawn_blocking(move || command.output()).await.expect("no panic").expect("the program runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -65,7 +67,8 @@ pub async fn grant(cluster: &Cluster, id: i64, ttl: i64) {
     leases.lease_grant(LeaseGrantRequest { id, ttl }).await.expect("the lease is granted");
 }
 
-/// Lease 1 holds a lock, and lease 2 waits for it at member 0. Lease 3 is not used yet.
+/// Grants leases 1 to 3, takes a lock with lease 1, and queues lease 2 for that lock at member 0. Returns the waiting
+/// call.
 pub async fn wait_for_lock(cluster: &Cluster) -> JoinHandle<Result<(), Status>> {
     for id in 1..=3 {
         grant(cluster, id, 600).await;
@@ -108,7 +111,8 @@ async fn no_write_fails_while_one_member_fills_up() {
     until("a watch with only this endpoint resumes", has_resumed).await;
 }
 
-/// Prevents this bug: a lock call that the member had ended kept its place, and blocked the queue.
+/// Prevents this bug: a lock call that the unhealthy member had cancelled kept its key in the lock's queue, and blocked
+/// later waiters.
 #[tokio::test]
 async fn clients_leave_a_voter_with_a_stalled_wal_but_not_a_learner() {
     let Some(mut cluster) = stallable_cluster_with(3, &["--host-whitelist=127.0.0.1"]).await else { return };
@@ -190,7 +194,8 @@ async fn clients_with_a_password_log_in_at_a_healthy_member() {
     for _ in 0..9 {
         run(command(&etcdctl, cluster.urls(), "--user=root:secret --dial-timeout=60s put key value")).await;
     }
-    // With two endpoints, the login and the stream after it take turns at the healthy member and the sick one.
+    // With two endpoints, the client alternates between the healthy and the unhealthy member for the login and the
+    // following stream.
     for number in 0..4 {
         let events = cluster.work_dir(1).join(format!("events-{number}"));
         let mut watch = command(
@@ -207,7 +212,8 @@ async fn clients_with_a_password_log_in_at_a_healthy_member() {
     }
 }
 
-/// Such a leader reports nothing, so the member is sick only because it falls behind.
+/// A leader of the earlier release sends no health reports, so the member becomes unhealthy only because it falls
+/// behind.
 #[tokio::test]
 async fn clients_leave_a_member_that_falls_behind_an_earlier_release() {
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -217,7 +223,7 @@ async fn clients_leave_a_member_that_falls_behind_an_earlier_release() {
     cluster.transfer_leadership_to(1).await;
     let mut client = connect(&cluster).await;
     stall(&cluster, 0, "store");
-    // This is more than the member's queues hold.
+    // Write more data than the stalled member's queues hold.
     for _ in 0..24 {
         cluster.put_at(1, "large", vec![7; 1 << 20]).await;
     }

@@ -1,4 +1,5 @@
-//! Work that a hanging disk delays must not give stale answers, or have an effect that nobody wants any more.
+//! Tests that work delayed by a stalled disk returns no stale responses, and has no effect once it is cancelled or
+//! obsolete.
 
 use std::time::Duration;
 
@@ -98,7 +99,8 @@ async fn a_delayed_expiry_spares_a_new_lease_with_the_same_id() {
     leases.lease_grant(pb::LeaseGrantRequest { id: 5, ttl: 4 }).await.expect("the lease is granted");
     stall(&cluster, 0, "wal");
     wait_for_pending_proposals(&cluster, 0, 1.0).await;
-    // The expiry waits for longer than the request timeout, and the grant arrives in the middle of that time.
+    // The lease's expiry stays pending for longer than the request timeout, and the new grant arrives halfway through
+    // that time.
     let wait_half = || timeout(Duration::from_millis(4500), put(&cluster, 0, "key", 1));
     wait_half().await.expect_err("the log hangs");
     let mut granting = leases.clone();

@@ -1,4 +1,5 @@
-//! A member that is slow, but not sick, keeps its clients. Member 0 is that member, and member 1 leads.
+//! Tests that a member that is slow, but not unhealthy, keeps its clients. Member 0 is the slow member, and member 1 is
+//! the leader.
 
 use std::time::{Duration, Instant};
 
@@ -21,9 +22,9 @@ use crate::support::bad_disk;
 use crate::support::until::{LIMIT, until, wait_for_within};
 
 const STALL: Duration = Duration::from_secs(5);
-/// The request timeout is then 8 s, which leaves a busy machine time to end the hang.
+/// Makes the request timeout 8 s, which leaves a busy machine enough time to end the stall.
 const ELECTION_TIMEOUT: &str = "--election-timeout=1500";
-/// A busy machine does not cause an election or an earlier stall of this length.
+/// An election timeout so long that a busy machine causes neither an election nor a stall that exceeds it.
 const LONG_ELECTION_TIMEOUT: &str = "--election-timeout=3000";
 const SHORT_LEASE: i64 = 4;
 
@@ -33,7 +34,8 @@ fn with_leader<T>(message: T) -> Request<T> {
     request
 }
 
-/// Lets the logs of these members hang, while member 0 has a watch, a lock wait, a campaign and renewals.
+/// Briefly stalls the WALs of these members, and checks that a watch, a lock wait, a campaign and lease renewals at
+/// member 0 all survive.
 async fn check_short_stall(members: &[usize]) {
     let Some(cluster) = stallable_cluster_with(3, &[ELECTION_TIMEOUT]).await else { return };
     cluster.transfer_leadership_to(1).await;
@@ -86,7 +88,7 @@ async fn a_short_stall_of_all_wals_cancels_nothing() {
     check_short_stall(&[0, 1, 2]).await;
 }
 
-/// Returns when the loops of these members have all stalled in the flush of one write.
+/// Stalls the WALs of these members, and waits until each member's consensus loop is blocked in an fsync.
 async fn stall_wals(cluster: &Cluster, members: &[usize]) {
     members.iter().for_each(|member| stall(cluster, *member, "wal"));
     until("all logs hang", async || {

@@ -1,4 +1,5 @@
-//! Wrong endpoints, users, certificates, and ports without metrics.
+//! Tests of `decklog doctor` and related tools with wrong endpoints, credentials and certificates, and with ports that
+//! serve no metrics.
 
 use std::io::{Read, Write};
 
@@ -74,7 +75,8 @@ async fn credentials_go_only_to_trusted_members_and_http_needs_none() {
     .await;
 }
 
-/// As through a tunnel, another program listens at a URL that a member advertises.
+/// An unrelated process listens at a URL that a member advertises, as can happen when the cluster is reached through a
+/// tunnel.
 #[tokio::test]
 async fn no_tool_sends_credentials_to_an_unverified_url() {
     for binary in server_binaries() {
@@ -111,13 +113,13 @@ async fn no_tool_sends_credentials_to_an_unverified_url() {
         assert!(console_members(&two).await.contains("credentials were not sent"));
         assert!(!console_members(&all).await.contains("\"error\""));
         assert!(unrelated.accept().is_err(), "a tool has connected to the stranger");
-        // Only the user can vouch for such a URL.
+        // With `--cluster`, the user explicitly trusts the advertised URLs, so the tool connects to them.
         assert!(!run_tool("move check --cluster", &cluster.urls()[0]).await.contains("m1 does not respond"));
         assert!(unrelated.accept().is_ok());
     }
 }
 
-/// The answers of the members to `decklog ui`.
+/// Starts `decklog ui`, and returns its `/ui/members.json` response, which holds the status of each member.
 async fn console_members(endpoints: &str) -> String {
     let mut command = Command::new(decklog_program());
     command.env_clear().args([
@@ -165,7 +167,7 @@ async fn members_that_advertise_one_url_are_skipped_until_listed() {
     finds(&cluster.urls().join(","), &[]).await;
 }
 
-/// The members listen on loopback. They only advertise another address, which nobody calls.
+/// The member listens only on loopback. It advertises a different address, to which nothing connects.
 #[tokio::test]
 async fn missing_protections_are_found() {
     for binary in server_binaries() {
@@ -232,7 +234,7 @@ async fn old_and_optional_certificates_are_found() {
     }
 }
 
-/// etcd has no metric for its certificates, so the doctor judges the chain that it shows.
+/// etcd has no metric for its certificates, so the doctor checks the chain that etcd presents in the TLS handshake.
 #[tokio::test]
 async fn a_ca_that_expires_first_is_reported() {
     for binary in server_binaries() {

@@ -1,4 +1,4 @@
-//! Members that are down, hang, lag, wait, or belong to another cluster.
+//! Tests of `decklog doctor` with members that are down, hang, lag, wait at startup, or belong to another cluster.
 
 use super::*;
 use crate::cluster::network::Link;
@@ -30,7 +30,7 @@ async fn lost_members_and_a_lost_quorum_are_found() {
     .await;
 }
 
-/// The flags allow an hour, so only the doctor's own limits can end a run.
+/// The timeout flags are set to an hour, so only the doctor's built-in timeouts can end a run.
 #[tokio::test]
 async fn a_run_ends_whichever_members_hang() {
     join_all(server_binaries().map(async |binary| {

@@ -1,4 +1,5 @@
-//! Outages that show in several ways at once. Each must give one finding, whose remedy heals the cluster.
+//! Tests of `decklog doctor` with outages that have several symptoms. Each must produce one finding, whose remedy
+//! repairs the cluster.
 
 use super::*;
 use crate::cluster::elections::STEADY;
@@ -78,7 +79,7 @@ async fn a_failed_join_gets_a_remedy_that_needs_no_quorum() {
         };
         let (added, peer_url) = cluster.prepare_member().await;
         failed_join(&peer_url).await;
-        // The page's step for a wrong URL.
+        // Apply the step that docs/quorum-loss.md gives for a second member that was added with a wrong URL.
         restart(&mut cluster, 0, &["--force-new-cluster"]).await;
         finds(&url, &[]).await;
 
@@ -136,7 +137,8 @@ async fn a_lost_quorum_is_not_blamed_on_the_password() {
     .await;
 }
 
-/// The members are in containers, or behind a tunnel. So their URLs lead nowhere, or to an unrelated cluster.
+/// Simulates members in containers or behind a tunnel, whose advertised URLs are unreachable or lead to an unrelated
+/// cluster.
 #[tokio::test]
 async fn urls_that_do_not_work_from_here_are_no_problem() {
     for binary in server_binaries() {

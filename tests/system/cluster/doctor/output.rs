@@ -1,4 +1,4 @@
-//! The text on a terminal, and the commands that the tools suggest.
+//! Tests of the doctor's terminal output, and of the commands that the tools suggest.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -28,7 +28,7 @@ async fn on_terminal(url: &str, columns: u16, no_color: &str) -> String {
     drop(command);
     let read = tokio::task::spawn_blocking(move || {
         let mut text = Vec::new();
-        // The read fails when the doctor has ended.
+        // The read returns an error once the doctor has exited and closed the terminal.
         drop(File::from(screen).read_to_end(&mut text));
         String::from_utf8(text).expect("the report is UTF-8")
     });
@@ -51,7 +51,7 @@ async fn the_text_fits_its_terminal() {
     assert!(piped.contains("PROBLEM") && !piped.contains('\x1b'), "{piped}");
 }
 
-/// Runs a script that sees the folders below `root` as /etc and /var/lib.
+/// Runs a script in a mount namespace in which `root/etc` and `root/var/lib` appear as `/etc` and `/var/lib`.
 async fn on_host(root: &Path, script: &str) -> Output {
     let mounts = "mount --bind \"$1/etc\" /etc && mount --bind \"$1/var/lib\" /var/lib && eval \"$2\"";
     let mut command = Command::new("unshare");
@@ -125,9 +125,10 @@ async fn the_certificates_of_the_host_are_suggested_and_never_used_unasked() {
                     command.ends_with(&format!(" --metrics-urls={RANCHER_METRICS}")),
                     name != "kubeadm"
                 );
-                // That port may belong to another program on this machine.
+                // Replace the suggested metrics URL, because another process on this machine may own that port.
                 let followed = on_host(root, &command.replace(RANCHER_METRICS, &metrics)).await;
-                // One member cannot move without a stop, and etcd leaves du to a snapshot.
+                // Two errors also prove a connection: a single member cannot migrate without downtime, and `du` needs a
+                // snapshot for etcd.
                 let text = followed.stdout_text() + &followed.stderr_text();
                 let has_connected = followed.code == Some(0)
                     || text.contains("three voters")

@@ -1,4 +1,4 @@
-//! The quota, the disk, the backup and the memory.
+//! Tests of the doctor's findings about quotas, disks, the backup and memory.
 
 use std::fs;
 
@@ -36,13 +36,13 @@ async fn each_cause_of_a_full_store_has_its_own_remedy() {
             restart(&mut cluster, 0, &large).await;
             let revision = fill(&cluster, |_| "key".to_owned()).await;
             ctl(&url, &format!("compaction --physical {revision}")).await;
-            // etcd counts the freed pages only after further writes, or a start.
+            // etcd counts the freed pages only after further writes or a restart.
             restart(&mut cluster, 0, &small).await;
             finds(&url, &["warning space"]).await.says("is in use").run_remedy(&url, "etcdctl defrag").await;
             finds(&url, &[]).await;
         }
 
-        // There are far more revisions than keys, but the bytes are live.
+        // Create far more revisions than keys, although most bytes belong to current values.
         restart(&mut cluster, 0, &large).await;
         for _ in 0..100 {
             cluster.put_at(0, "heartbeat", "").await;
@@ -137,7 +137,7 @@ async fn a_full_prefix_and_different_quotas_are_found() {
     finds(&url, &[]).await;
 }
 
-/// As under k3s, the client port serves no metrics, which alone have the quota of etcd 3.5.
+/// The client port serves no metrics, as under k3s, and etcd 3.5 reports its quota only in its metrics.
 #[tokio::test]
 async fn a_full_store_without_metrics_gets_a_remedy_that_works() {
     let Some(etcd) = peer_or_skip("a_full_store_without_metrics_gets_a_remedy_that_works", "etcd") else {

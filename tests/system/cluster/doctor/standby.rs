@@ -1,8 +1,9 @@
-//! `doctor` and the other tools beside a standby, and a leader that has `--avoid-leading`.
+//! Tests of `decklog doctor` and other tools in clusters with a standby, or with a leader that has `--avoid-leading`.
 
 use super::*;
 
-/// Returns the cluster, the URL of its first voter, and that of the standby `dr-3`, which is its last member.
+/// Starts a cluster whose last member is the standby `dr-3`. Returns the cluster, the first voter's URL and the
+/// standby's URL.
 async fn with_standby(binary: &Path, voters: usize) -> (Cluster, String, String) {
     let flags = ["--strict-reconfig-check=false", "--bcrypt-cost=4"];
     let options = Options { binary: binary.to_owned(), ..Options::with_flags(&flags) };
@@ -117,7 +118,7 @@ async fn a_leader_that_avoids_leading_is_reported() {
     let (mut cluster, url) = start(decklog_program(), 3, &["--avoid-leading"]).await;
     finds(&url, &[]).await.says(", which has --avoid-leading.");
     restart(&mut cluster, 2, &["--avoid-leading=false"]).await;
-    // It may hand over before the doctor looks, but only once.
+    // Member 0 may transfer its leadership away before the doctor runs, but only once, so retry.
     let report = wait_for(async || {
         cluster.transfer_leadership_to(0).await;
         Report::fetch(&url).await.filter(|report| report.has_only(&["warning leader"]))

@@ -1,4 +1,5 @@
-//! Our tools with several endpoints, when the first one is cut off from its cluster, or the quorum is lost.
+//! Tests `decklog ctl` and the console with several endpoints, when the first endpoint is isolated from its cluster or
+//! the quorum is lost.
 
 use std::process::Command;
 
@@ -13,13 +14,15 @@ use crate::support::ports::free_port;
 use crate::support::server::decklog_program;
 use crate::support::until::{LIMIT, until};
 
-/// The network of the cluster runs on the test's thread, which must not block.
+/// Runs an etcdctl command and returns its output. Uses another thread, because the test's thread forwards the peer
+/// traffic and must not block.
 async fn etcdctl(flags: &str, args: &str) -> String {
     let args = format!("{flags} {args}");
     spawn_blocking(move || builtin::stdout(&args)).await.expect("the command succeeds")
 }
 
-/// All endpoints, beginning with this member. The time limits suffice for a busy machine.
+/// Returns flags that list all endpoints, starting with member `first`, and set timeouts that suffice for a busy
+/// machine.
 fn endpoint_flags(cluster: &Cluster, first: usize) -> String {
     let urls: Vec<_> = (0..3).map(|offset| cluster.urls()[(first + offset) % 3].as_str()).collect();
     format!("--endpoints={} --command-timeout=30s --dial-timeout=30s", urls.join(","))
@@ -51,7 +54,7 @@ async fn etcdctl_skips_a_member_without_a_leader() {
     assert_eq!(etcdctl(&enable_users(&flags).await, "get key").await, "key\nafter\n");
 }
 
-/// The console must work without a quorum, and a login needs one.
+/// The console must work without a quorum. It must therefore keep its token, because a login needs a quorum.
 #[tokio::test]
 async fn the_console_keeps_its_token_without_a_quorum() {
     let mut cluster = Cluster::start_with(3, Options::with_flags(&["--bcrypt-cost=4"]).steady()).await;

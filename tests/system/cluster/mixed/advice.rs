@@ -1,4 +1,4 @@
-//! `decklog move` names each obstacle before a member stops, and its advice works.
+//! Tests that `decklog move` reports each obstacle to a migration before any member stops, and that its advice works.
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::downgrade_request::DowngradeAction;
@@ -14,7 +14,7 @@ use crate::support::http_client;
 use crate::support::peers::peer_or_skip;
 use crate::support::until::{until, wait_for};
 
-/// Repeats a command until its outcome is the expected one, with this text.
+/// Repeats a command until it succeeds or fails as `succeeds` specifies, and its output contains `text`.
 async fn expect(endpoints: &[String], args: &str, succeeds: bool, text: &str) {
     let (line, mut seen) = (format!("{args} --endpoints {}", endpoints.join(",")), (false, String::new()));
     let outcome = wait_for(async || {
@@ -36,7 +36,7 @@ async fn the_check_finds_v2_data_and_downgrades() {
         (DowngradeAction::Cancel, true, "supports zero-downtime"),
     ] {
         let request = pb::DowngradeRequest { action: action.into(), version: "3.4".into() };
-        // etcd 3.5 applies the request, but never answers it.
+        // etcd 3.5 applies the request, but never responds to it.
         let call = MaintenanceClient::new(channel(&urls[0]));
         let call = tokio::spawn(async move { call.clone().downgrade(request).await });
         expect(&urls, "move check", can_mix, text).await;
@@ -53,7 +53,8 @@ async fn the_check_finds_v2_data_and_downgrades() {
     expect(&urls, "move check", false, "member m2 has v2 API data, such as \"/old\"").await;
 }
 
-/// The update of a learner makes it a voter in the list of this etcd, although its raft still counts a learner.
+/// In the oldest etcd, updating a learner makes it a voter in the member list, although raft still treats it as a
+/// learner.
 #[tokio::test]
 async fn the_status_compares_the_member_lists() {
     let Some(etcd) = peer_or_skip("different lists of members", "etcd-oldest") else { return };
@@ -120,7 +121,7 @@ async fn rollback_reports_its_conditions() {
     }
 }
 
-/// Small pairs take half as much again in etcd's file.
+/// Small key-value pairs take about 50% more space in etcd's database file.
 #[tokio::test]
 async fn rollback_respects_the_quota_of_etcd() {
     let cluster = Cluster::start_with(1, Options::with_flags(&["--quota-backend-bytes=2097152"])).await;

@@ -1,4 +1,5 @@
-//! A limit of mixing that no longer holds keeps no member out: authentication that was on, and an earlier version.
+//! Tests that Decklog members serve once an obstacle to mixing is gone: authentication that was disabled again, or an
+//! unsupported etcd version that was upgraded.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::cluster::tls::use_https;
 use crate::support::server::decklog_program;
 use crate::support::until::until;
 
-/// A client of member 1, which runs etcd.
+/// A client that is logged in as root at member 1, which runs etcd.
 struct Root {
     url: String,
     token: String,
@@ -66,7 +67,7 @@ async fn a_member_returns_when_authentication_is_disabled() {
     let root = Root::enable_authentication(&mixed).await;
     mixed.cluster.wait_for_log(0, "authentication is on").await;
     root.put(1).await;
-    // A login is a write. It must not succeed, however long the client waits.
+    // A login is a write, so it must not succeed at the Decklog member, however long the client waits.
     let login = pb::AuthenticateRequest { name: "root".into(), password: "root".into() };
     let mut at_decklog = AuthClient::new(channel(&mixed.cluster.urls()[0]));
     let result = timeout(Duration::from_secs(2), at_decklog.authenticate(login)).await;
@@ -82,7 +83,8 @@ async fn a_member_returns_when_authentication_is_disabled() {
     mixed.cluster.wait_until_equal().await;
 }
 
-/// The leader still has its first entries. Large values separate each limit from its end.
+/// The new member replays the leader's raft log from the first entry, including the periods with authentication and
+/// with etcd 3.4. Large values separate the entries that start and end each period.
 #[tokio::test]
 async fn a_new_member_replays_earlier_limits() {
     let Some(etcd) = etcd_3_5_or_skip("the log of an upgraded cluster") else { return };

@@ -1,4 +1,5 @@
-//! etcd applies no write while it hashes its data. So members and `decklog move` ask for that only when they must.
+//! Tests that members and `decklog move` request a full hash from etcd only when necessary, because etcd applies no
+//! writes while it hashes its data.
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
@@ -39,7 +40,7 @@ async fn large_data_is_compared_without_pausing_etcd() {
     assert!(!mixed.run_move("finish").await.0);
     assert_eq!(hashes(), before);
 
-    // At the revision of a compaction, etcd would answer with the kept hash.
+    // Advance the revision, because at a compaction's revision etcd would respond with its stored hash.
     cluster.put_at(1, "small", "").await;
     let status = mixed.retry_move("status --hash").await;
     assert!(!status.contains("not compared"), "{status}");

@@ -1,10 +1,12 @@
-//! Downgrades that a member of etcd accepts. From 3.6 on, its leader then lowers the cluster version.
+//! Tests of downgrade requests that an etcd member of a mixed cluster accepts. From etcd 3.6 on, the leader then lowers
+//! the cluster version.
 
 use super::{Mixed, decklog, etcd_version, outrun_kept_entries};
 use crate::cluster::elections::STEADY;
 use crate::support::until::until;
 
-/// Repeats `downgrade` at member 1 until the status shows its result. etcd 3.5 applies the request, but never answers.
+/// Repeats `ctl downgrade` against member 1 until `decklog move status` shows its result. etcd 3.5 applies the request,
+/// but never responds.
 async fn downgrade(mixed: &Mixed, args: &[&str], shows_result: impl Fn(bool, &str) -> bool) {
     let command = ["ctl", "--endpoints", &mixed.cluster.urls()[1], "--command-timeout=1s", "downgrade"];
     until(&format!("the status shows the result of {args:?}"), async || {
@@ -16,7 +18,8 @@ async fn downgrade(mixed: &Mixed, args: &[&str], shows_result: impl Fn(bool, &st
     .await;
 }
 
-/// Prevents this bug: the version stayed low after a cancel, and Decklog opened no new link to etcd.
+/// Prevents this bug: the cluster version stayed low after a downgrade was cancelled, and Decklog opened no new
+/// connections to etcd.
 #[tokio::test]
 async fn a_cancel_restores_the_cluster_version() {
     let Some(mut mixed) = Mixed::start("a downgrade in a mixed cluster", &[]).await else { return };
@@ -46,8 +49,8 @@ async fn a_cancel_restores_the_cluster_version() {
     mixed.retry_move("status").await;
 }
 
-/// Prevents this bug: Decklog did not see the downgrade in a snapshot. It took that for a cancel, and raised the
-/// version again.
+/// Prevents this bug: Decklog missed the enabled downgrade in a snapshot, treated it as cancelled, and raised the
+/// cluster version again.
 #[tokio::test]
 async fn a_snapshot_brings_the_downgrade() {
     let started = Mixed::start("a downgrade in a snapshot", &["--snapshot-count=100", STEADY]).await;
@@ -59,7 +62,7 @@ async fn a_snapshot_brings_the_downgrade() {
     mixed.cluster.transfer_leadership_to(1).await;
     mixed.cluster.stop(0).await;
     let (lower, endpoint) = (format!("3.{}", minor - 1), mixed.cluster.urls()[1].clone());
-    // etcd 3.5 never answers, so the result shows at the end.
+    // etcd 3.5 never responds, so ignore the result. The final assertion checks that the downgrade is enabled.
     decklog(&["ctl", "--endpoints", &endpoint, "--command-timeout=3s", "downgrade", "enable", &lower]).await;
     outrun_kept_entries(&mixed.cluster, 1, 0).await;
     mixed.cluster.launch(0).await;

@@ -1,4 +1,5 @@
-//! Ranges with `keys_only`. They have leases in etcd 3.5 and 3.6, but not in 3.7.
+//! Tests of ranges with `keys_only` in a mixed cluster. Their responses include lease IDs in etcd 3.5 and 3.6, but not
+//! in 3.7.
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
@@ -10,7 +11,8 @@ use super::Mixed;
 use crate::cluster::leases::grant;
 use crate::cluster::members::{channel, retry_until_ok};
 
-/// The pairs from a range, from a transaction that only reads, and from one that writes.
+/// Returns the key-value pairs that `range` yields on its own, in a read-only transaction, and in a writing
+/// transaction.
 async fn responses(url: &str, range: &pb::RangeRequest) -> Vec<Vec<KeyValue>> {
     let mut kv = KvClient::new(channel(url));
     let mut responses = vec![retry_until_ok(async || kv.range(range.clone()).await).await.into_inner()];
@@ -30,7 +32,7 @@ async fn responses(url: &str, range: &pb::RangeRequest) -> Vec<Vec<KeyValue>> {
     responses.iter().map(|response| response.kvs.iter().map(decode).collect()).collect()
 }
 
-/// Prevents this bug: Decklog left out the leases also next to etcd 3.5 and 3.6.
+/// Prevents this bug: Decklog omitted the lease IDs even in a cluster with etcd 3.5 or 3.6.
 #[tokio::test]
 async fn etcd_and_decklog_return_the_same_leases() {
     let Some(mut mixed) = Mixed::start("keys-only ranges in a mixed cluster", &[]).await else { return };
@@ -49,7 +51,7 @@ async fn etcd_and_decklog_return_the_same_leases() {
     let urls = mixed.cluster.urls();
     assert_eq!(responses(&urls[0], &range).await, responses(&urls[1], &range).await);
 
-    // Long ranges take another way than short ones.
+    // Long ranges use a different code path from short ones.
     let put =
         |key| Request::RequestPut(pb::PutRequest { key: format!("b{key}").into(), ..Default::default() });
     for first in [0, 100, 200] {

@@ -1,4 +1,5 @@
-//! Members that must not work together: an untested etcd, and one that returned to etcd during a finish.
+//! Tests with etcd members that Decklog must not work with: an untested etcd version, and a member that was rolled back
+//! to etcd while the migration was being finalized.
 
 use decklog::wire::moving::SetMixedRequest;
 use decklog::wire::moving::move_client::MoveClient;
@@ -9,7 +10,7 @@ use crate::cluster::members::{Acknowledged, channel};
 use crate::cluster::network::Link;
 use crate::support::until::until;
 
-/// A copy of real etcd gets an older version number of the same length.
+/// Uses a copy of real etcd that is patched to report an older version.
 #[tokio::test]
 async fn an_untested_etcd_needs_the_flag() {
     let Some(etcd) = etcd_3_5_or_skip("an_untested_etcd_needs_the_flag") else { return };
@@ -38,7 +39,8 @@ async fn an_untested_etcd_needs_the_flag() {
     mixed.cluster.check(&acknowledged).await;
 }
 
-/// Member 2 stops after the checks of the finish, but before the entry arrives. Member 1 stops after that.
+/// Member 2 stops after the checks for finalizing have passed, but before it receives the finalizing entry. Member 1
+/// stops after it has received that entry.
 #[tokio::test]
 async fn an_export_during_finalization_loses_nothing() {
     let Some(mut mixed) = Mixed::start("an export during the finish", &[]).await else { return };
@@ -66,7 +68,7 @@ async fn an_export_during_finalization_loses_nothing() {
     mixed.export(2).await;
     let mut etcd = mixed.cluster.spawn(2);
     mixed.cluster.launch(1).await;
-    // Decklog's members do not count etcd's vote, and send it nothing.
+    // The Decklog members do not count the etcd member's vote, and send it nothing.
     put_several(&mixed.cluster, 1, "next to etcd", &mut acknowledged).await;
     for member in 0..2 {
         mixed

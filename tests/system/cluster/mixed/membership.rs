@@ -1,4 +1,5 @@
-//! Membership changes in a mixed cluster, by each kind of member and under each kind of leader.
+//! Tests of membership changes in a mixed cluster, requested through etcd and Decklog members, and under etcd and
+//! Decklog leaders.
 
 use decklog::wire::etcdserverpb as pb;
 
@@ -10,7 +11,7 @@ use crate::cluster::tls::use_https;
 use crate::support::server::decklog_program;
 use crate::support::until::until;
 
-/// The new member runs the program that the leader does not.
+/// A Decklog member joins under an etcd leader, and an etcd member joins under a Decklog leader.
 #[tokio::test]
 async fn members_of_both_kinds_join_and_leave() {
     let Some(mut mixed) = Mixed::start("membership in a mixed cluster", &[STEADY]).await else { return };
@@ -51,7 +52,7 @@ async fn members_of_both_kinds_join_and_leave() {
     assert_eq!(list_members(cluster, 3).await, list_members(cluster, 2).await);
 }
 
-/// etcd panics when it applies such a URL, and again at each start.
+/// etcd panics when it applies a peer URL that it cannot parse, and again at each restart.
 #[tokio::test]
 async fn urls_that_etcd_cannot_parse_are_refused() {
     const INVALID: &str = "etcdserver: given member URLs are invalid";
@@ -91,7 +92,7 @@ async fn urls_that_etcd_cannot_parse_are_refused() {
     }
 }
 
-/// etcd 3.6 would add the learner, and Decklog would not.
+/// If the entry for a second learner were committed, etcd 3.6 would add the learner and Decklog would not.
 #[tokio::test]
 async fn a_second_learner_never_enters_the_log() {
     let cluster = Cluster::start_with(1, Options::with_flags(&["--max-learners=2"])).await;

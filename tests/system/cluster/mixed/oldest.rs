@@ -1,4 +1,5 @@
-//! The oldest etcd that may mix. `tests/support/fetch.sh` installs it as `etcd-oldest`.
+//! Tests with the oldest etcd that is supported in a mixed cluster. `tests/support/fetch.sh` installs it as
+//! `etcd-oldest`.
 
 use decklog::wire::etcdserverpb as pb;
 
@@ -9,7 +10,8 @@ use crate::cluster::tls::use_https;
 use crate::support::peers::peer_or_skip;
 use crate::support::until::until;
 
-/// As kubeadm does, the cluster grows by learners. The database of this etcd still lists them as such, without names.
+/// The cluster grows by promoting learners, as under kubeadm. The oldest etcd's database still lists the promoted
+/// members as unnamed learners.
 #[tokio::test]
 async fn promoted_learners_stay_voters_after_a_snapshot() {
     let Some(etcd) = peer_or_skip("snapshots of the oldest etcd", "etcd-oldest") else { return };

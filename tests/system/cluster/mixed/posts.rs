@@ -1,4 +1,5 @@
-//! Requests to `POST /raft` that the installed etcd does not send. A lone member takes them after `decklog move back`.
+//! Tests of requests to etcd's peer endpoint `POST /raft` that the installed etcd does not send. A single Decklog
+//! member accepts them after `decklog move back`.
 
 use std::io::{self, Write};
 use std::net::TcpStream;
@@ -14,9 +15,9 @@ use crate::support::http_client;
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::until;
 
-/// An append of member 7 without entries, in protobuf.
+/// A protobuf-encoded raft append from member 7, without entries.
 const APPEND: &[u8] = &[8, 3, 24, 7];
-/// A further field of that message: an entry of kind 2.
+/// An additional field for `APPEND`: an entry of type 2 (`EntryConfChangeV2`).
 const JOINT_ENTRY: &[u8] = &[58, 2, 8, 2];
 
 struct MixedMember {
@@ -40,7 +41,7 @@ impl MixedMember {
         }
     }
 
-    /// Sends the head of a request.
+    /// Sends the headers of a `POST /raft` request whose body has `length` bytes.
     fn start_post(&self, length: usize) -> TcpStream {
         let mut stream = http_client::connect(self.server.launch.peer_port);
         let head = format!(
@@ -52,20 +53,21 @@ impl MixedMember {
         stream
     }
 
-    /// The status of the answer.
+    /// Posts `body` to `/raft`, and returns the response's status code.
     fn post(&self, body: &[u8]) -> io::Result<u16> {
         let mut stream = self.start_post(body.len());
         stream.write_all(body)?;
         Ok(http_client::read(&mut stream)?.status)
     }
 
-    /// Forwards the proposal of an entry, as a follower that runs etcd does. Kind 1 changes the members.
+    /// Forwards a proposal to the member, as an etcd follower does. `kind` is 0 for a normal entry, and 1 for a
+    /// membership change.
     async fn propose(&self, kind: u8, data: &[u8]) {
         let (header, _) = self.members().await;
         let mut message = vec![8, 2, 24, 7, 16];
         encode_varint(header.member_id, &mut message);
         message.extend(field(7, &[&[8, kind], &field(4, data)[..]].concat()));
-        // The member may stop before it answers.
+        // The member may exit before it responds.
         drop(self.post(&message));
     }
 
@@ -85,14 +87,14 @@ impl MixedMember {
     }
 }
 
-/// A field with bytes, in protobuf.
+/// Encodes a protobuf field of type `bytes`.
 fn field(number: u32, bytes: &[u8]) -> Vec<u8> {
     let mut encoded = Vec::new();
     prost::encoding::bytes::encode(number, &bytes.to_vec(), &mut encoded);
     encoded
 }
 
-/// The entries are those of an etcd 3.6 with `--max-learners=2`.
+/// Proposes the entries that etcd 3.6 with `--max-learners=2` would write.
 #[tokio::test]
 async fn a_second_etcd_learner_stops_the_member_but_rescue_works() {
     for (limit, cause) in [(1, "the unknown member 9"), (2, "it adds a second learner")] {
@@ -126,7 +128,7 @@ async fn an_entry_of_an_unknown_kind_is_reported() {
     assert!(member.server.wait_for_log("an entry has the unsupported type 2").await);
 }
 
-/// Prevents this bug: a member that became Decklog between two attempts to dial it counted as etcd for ever.
+/// Prevents this bug: a peer that was converted to Decklog between two connection attempts was treated as etcd forever.
 #[tokio::test]
 async fn a_member_converted_while_dialled_is_recognized() {
     assert_conversion_is_recognized_by("GET /raft/stream/").await;
@@ -181,7 +183,7 @@ async fn assert_conversion_is_recognized_by(first_request: &'static str) {
     }
 }
 
-/// Each request alone is short enough, but the three together are not.
+/// Each request alone fits within the memory limit for request bodies, but the three together exceed it.
 #[tokio::test]
 async fn unfinished_requests_share_one_limit() {
     const MEBIBYTES: usize = 260;
@@ -194,7 +196,7 @@ async fn unfinished_requests_share_one_limit() {
     assert!((1..3).contains(&open.len()), "{} requests were taken", open.len());
     assert_eq!(member.post(APPEND).expect("the member answers"), 204);
     drop(open);
-    // Zeros are no message. Only a request that has found room gets that far.
+    // Zeros are not a valid message. The resulting 400 shows that the member had the capacity to read the whole body.
     let large = vec![0; 32 << 20];
     until("the room is free again", async || member.post(&large).is_ok_and(|status| status == 400)).await;
 }

@@ -1,4 +1,5 @@
-//! Members that run Decklog tell each other of refused proposals, although etcd has no such message.
+//! Tests that Decklog members of a mixed cluster notify each other of refused proposals, although etcd's protocol has
+//! no such message.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use super::Mixed;
 use crate::cluster::members::channel;
 use crate::support::until::until;
 
-/// A leader takes no proposal while it tries to hand over to a member that is down.
+/// A leader refuses proposals while it tries to transfer its leadership to a member that is down.
 #[tokio::test]
 async fn a_refused_proposal_is_repeated() {
     let Some(mut mixed) = Mixed::start("refusals in a mixed cluster", &[]).await else { return };

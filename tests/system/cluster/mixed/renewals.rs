@@ -1,4 +1,4 @@
-//! Renewals that a member of etcd forwards to a leader that runs Decklog.
+//! Tests of lease renewals that an etcd member forwards to a Decklog leader.
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
@@ -12,15 +12,16 @@ use crate::support::peers::peer_or_skip;
 use crate::support::scrape::Scrape;
 use crate::support::until::until;
 
-/// Prevents this bug: each renewal waited for a barrier, which was too slow for a stream with many leases.
-/// Two of four members are down here, so no barrier ends and no revocation is applied.
+/// Prevents this bug: each renewal waited for a read barrier, which was too slow for a stream with many leases. The
+/// test kills two of four members, so that no barrier completes and no revocation is applied.
 #[tokio::test]
 async fn a_renewal_needs_a_barrier_only_before_a_revocation() {
     let Some(etcd) = peer_or_skip("renewals without a barrier", "etcd") else { return };
     let mut mixed = Mixed::start_unchecked(etcd, 4, &[STEADY]).await;
     mixed.retry_move("check").await;
     mixed.cluster.stop(0).await;
-    // The leader keeps its role and its confirmation for long.
+    // With a long election timeout, the leader does not step down without a quorum, and its last majority confirmation
+    // stays valid.
     mixed.cluster.add_flags(0, &["--election-timeout=50000"]);
     let port = mixed.cluster.launch_of_stopped(0).client_port;
     mixed.take_over(0).await;
@@ -39,7 +40,7 @@ async fn a_renewal_needs_a_barrier_only_before_a_revocation() {
     let revocation =
         tokio::spawn(async move { client.lease_revoke(pb::LeaseRevokeRequest { id: revoked }).await });
     until("the revocation is in the leader's log", async || logged() > before).await;
-    // For all that the leader knows, a follower may acknowledge the revocation at any moment.
+    // The leader must not renew this lease, because a follower could acknowledge the revocation at any time.
     let renewal = tokio::spawn(async move { renew_at(&url, revoked).await.is_ok() });
     assert_eq!(renew(cluster, 1, &[kept; 20]).await, [600; 20]);
     assert!(!renewal.is_finished() || !renewal.await.expect("no panic"), "a revoked lease was renewed");

@@ -1,4 +1,4 @@
-//! Three members go from etcd to Decklog and back, under load.
+//! Tests that migrate three members from etcd to Decklog and back, under load.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -29,7 +29,7 @@ impl Mixed {
     }
 }
 
-/// Renews a lease at each member, until it is dropped.
+/// Renews a lease through every member until the future is dropped.
 async fn keep_alive(urls: Vec<String>, id: i64) {
     let at_member = urls.iter().map(async |url| {
         loop {
@@ -53,7 +53,8 @@ pub(super) async fn check_round_trip(mut mixed: Mixed) {
     load.recorder.has_etcd.store(true, Ordering::Relaxed);
     let lease = grant(&mixed.cluster, 0, LEASE_SECONDS).await;
     let renewals = tokio::spawn(keep_alive(mixed.cluster.urls().to_vec(), lease));
-    // After each step, a fault hits a leader. Each program leads a majority of the other one.
+    // After each step, a fault hits the chosen leader. Decklog leads an etcd majority in one step, and etcd leads a
+    // Decklog majority in another.
     let steps = [(0, Fault::IsolateLeader), (2, Fault::KillLeader), (0, Fault::CutLink)];
     let steps =
         steps.into_iter().chain([(0, Fault::IsolateLeader), (2, Fault::KillLeader), (2, Fault::CutLink)]);
@@ -82,14 +83,14 @@ pub(super) async fn check_round_trip(mut mixed: Mixed) {
     renewals.abort();
 }
 
-/// Writes through each member, and notes the longest time in which none acknowledged a write.
+/// Writes through every member, and records the longest period in which no member acknowledged a write.
 async fn write(urls: Vec<String>, longest: Arc<Mutex<Duration>>) {
     let last = Mutex::new(Instant::now());
     let at_member = urls.iter().map(async |url| {
         let (mut client, put) =
             (KvClient::new(channel(url)), pb::PutRequest { key: "k".into(), ..Default::default() });
         loop {
-            // A write that a leader change has lost gets no answer from etcd.
+            // etcd does not respond to a write that was lost in a leader change, so use a timeout.
             if let Ok(Ok(_)) = tokio::time::timeout(Duration::from_millis(250), client.put(put.clone())).await
             {
                 let (pause, mut longest) =
@@ -102,8 +103,8 @@ async fn write(urls: Vec<String>, longest: Arc<Mutex<Duration>>) {
     join_all(at_member).await;
 }
 
-/// The steps of docs/migrating.md, after a rolling restart of etcd alone. Each member leads when it stops.
-/// With `--nocapture`, it shows the longest pause of writes in each round.
+/// Follows the steps of docs/migrating.md, after a rolling restart of etcd alone for comparison. Each member is the
+/// leader when it stops. With `--nocapture`, the test prints the longest write pause in each round.
 #[tokio::test]
 async fn the_rolling_migration_in_the_manual_works() {
     let Some(mut mixed) = Mixed::start("the rolling move", &[]).await else { return };

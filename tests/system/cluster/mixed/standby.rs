@@ -1,4 +1,5 @@
-//! A standby of an etcd cluster must not harm the voters, and names the requirements that the cluster does not meet.
+//! Tests that a standby of an etcd cluster does not harm the voters, and reports the requirements that the cluster does
+//! not meet.
 
 use std::fs;
 use std::path::Path;
@@ -20,7 +21,7 @@ use crate::support::{bad_disk, http_client};
 
 const FAST: &str = "--strict-reconfig-check=false";
 const TRUNCATE_LOG_OFTEN: &str = "--snapshot-count=100";
-/// etcd keeps 5,000 entries for a member that lags.
+/// etcd retains 5,000 entries for a lagging member.
 const WRITES_FOR_A_SNAPSHOT: usize = 5500;
 
 /// Waits until `/readyz` at this port has this status and text.
@@ -94,7 +95,7 @@ async fn a_leftover_standby_does_not_stop_a_member_that_it_knows_as_removed() {
     }
 }
 
-/// etcd asks its peers in the order of their URLs.
+/// A joining etcd member queries its peers in the order of their URLs.
 #[tokio::test]
 async fn a_voter_joins_although_a_full_standby_is_queried_first() {
     let Some(etcd) = peer_or_skip("a full standby", "etcd") else { return };
@@ -120,7 +121,7 @@ async fn a_voter_joins_although_a_full_standby_is_queried_first() {
             standby.metric("decklog_disk_full") == 1.0
         })
         .await;
-        // These writes use up the rest of its WAL.
+        // These writes use up the remaining space in the standby's WAL.
         until("the standby falls behind", async || {
             write_many(&voter, 1, 1 << 20).await;
             standby.metric(LAG) > 2.0

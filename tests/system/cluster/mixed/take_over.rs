@@ -1,4 +1,4 @@
-//! `--take-over` in the places where installers start etcd: with a configuration file, and as another user.
+//! Tests of `--take-over` in the setups that installers use for etcd: with a configuration file, and as another user.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -46,7 +46,8 @@ async fn etcd_returns_as_its_own_user() {
         for (path, mode) in [(dir, 0o755), (&data, 0o770)] {
             fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("the folder exists");
         }
-        // Another process writes a copy that every user may run.
+        // Make a copy of etcd that every user may run. `cp` writes it, because a file that this process has open for
+        // writing cannot be run.
         assert!(
             Command::new("cp").arg(&etcd.server).arg(dir.join("etcd")).status().expect("cp starts").success()
         );
@@ -62,7 +63,7 @@ async fn etcd_returns_as_its_own_user() {
         let server = Server::launch(as_decklog(&launch, &["--take-over"])).await;
         etcd.ctl(&launch, "put between value");
         server.stop().await;
-        // An init container repeats the export.
+        // Export twice, because an init container may run again.
         for _ in 0..2 {
             convert("export", &launch);
         }

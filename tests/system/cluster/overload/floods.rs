@@ -1,4 +1,5 @@
-//! The floods, and the thread that runs one. Their calls must wait, and then succeed.
+//! Defines the floods (patterns of excessive client load), and the thread that runs one. The server must delay a
+//! flood's calls, and then serve them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,7 +36,7 @@ const FIRST_KEPT: i64 = 50;
 
 pub struct Flood {
     pub name: &'static str,
-    /// Some of its clients stop reading or sending, so the server must close their connections.
+    /// Whether some of the flood's clients stop reading or sending, so that the server must close their connections.
     pub stalls: bool,
     run: fn(Target) -> LocalBoxFuture<'static, ()>,
 }
@@ -108,7 +109,7 @@ impl Target {
         Ok(responses)
     }
 
-    /// Makes an HTTP request, and returns the end of the answer.
+    /// Makes an HTTP request, and returns the last 100 bytes of the response.
     async fn http(&self, request: &str, body: &str) -> Result<String, Status> {
         let mut socket = TcpStream::connect(("127.0.0.1", self.port)).await?;
         let head = format!("{request} HTTP/1.0\r\nContent-Length: {}\r\n\r\n", body.len());
@@ -219,7 +220,7 @@ fn txn_with_compares(compares: usize) -> pb::TxnRequest {
     }
 }
 
-/// Gives a call a few milliseconds.
+/// Runs a call for at most 50 ms, and then cancels it.
 async fn cancel<T>(call: impl Future<Output = T>) -> Result<(), Status> {
     drop(tokio::time::timeout(Duration::from_millis(50), call).await);
     Ok(())
@@ -278,7 +279,7 @@ async fn json_lists(target: Target) {
     target.repeat(10, list).await;
 }
 
-/// Many watchers replay the same history, so the hub has millions of events for them.
+/// Many watchers replay the same history, so the server has millions of events to send.
 async fn replays(target: Target) {
     let pb::RangeRequest { key, range_end, .. } = list(KEYS);
     let watcher = pb::WatchCreateRequest { key, range_end, start_revision: FIRST_KEPT, ..Default::default() };

@@ -1,4 +1,4 @@
-//! The clients that must not notice a flood. Each of their steps panics if it fails.
+//! Clients with ordinary requests, which a flood must not affect. They panic if any request fails.
 
 use std::time::{Duration, Instant};
 
@@ -44,7 +44,7 @@ pub struct QuietClient {
     kv: KvClient<Channel>,
     key: &'static str,
     lease: i64,
-    /// Dropping this ends the renewals.
+    /// The task that renews the lease. Dropping it stops the renewals.
     renewals: JoinSet<()>,
     events: Streaming<pb::WatchResponse>,
     /// The longest time that `work` took.
@@ -84,7 +84,8 @@ impl QuietClient {
     }
 }
 
-/// Probes the member and reads its alarms. Once, it compacts, and it waits for a lease to expire.
+/// An administrative client that probes the member's health and reads its alarms. It also waits for an unrenewed lease
+/// to expire, and compacts once.
 pub struct Operator {
     channel: Channel,
     port: u16,
@@ -97,7 +98,7 @@ impl Operator {
         Self { abandoned_lease: grant(&channel, 2).await, channel, port, compaction: Some(compaction) }
     }
 
-    /// Returns whether the lease has expired.
+    /// Sends one round of requests. Returns whether the abandoned lease has expired.
     pub async fn work(&mut self) -> bool {
         for path in ["/livez", "/readyz"] {
             let port = self.port;

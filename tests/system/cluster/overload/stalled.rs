@@ -1,11 +1,11 @@
-//! Clients that stop reading their answers, or sending their requests.
+//! Clients that stop reading their responses, or stop sending their requests.
 
 use bytes::Bytes;
 use http::Request;
 use tokio::net::TcpStream;
 
-/// Begins calls on a new connection, each with these bytes, and reads no answer. Returns the error with which the
-/// connection ends. `ends` says whether the requests are complete.
+/// Opens a connection, starts `calls` calls that each send `body`, and reads no response. Returns the error with which
+/// the connection is closed. If `is_complete` is false, the request streams stay open.
 pub async fn stall(port: u16, calls: usize, (path, body): (&str, Bytes), is_complete: bool) -> String {
     let socket = TcpStream::connect(("127.0.0.1", port)).await.expect("the server listens");
     // With a small window for the connection, h2 itself would close it because of unread frames.

@@ -1,4 +1,4 @@
-//! Calls that wait for events without being watches: locks, elections, and the waits of the v2 API.
+//! Tests the memory limits for calls other than Watch that wait for events: locks, elections, and v2 API waits.
 
 use std::io::Write;
 
@@ -16,7 +16,7 @@ use crate::support::until::{LIMIT, until};
 
 const VALUE_BYTES: usize = 200_000;
 
-/// The pool for calls has 16 MiB, and that for events 2 MiB.
+/// Starts one member whose memory pool for calls has 16 MiB, and whose pool for events has 2 MiB.
 async fn start() -> Cluster {
     Cluster::start_with(1, Options::with_flags(&["--memory-limit=64Mi", "--enable-v2"])).await
 }
@@ -25,7 +25,8 @@ fn has_closed_an_event_reader(cluster: &Cluster) -> bool {
     scrape(cluster, 0).value("decklog_memory_closed_connections_total", &[("pool", "events")]) > 0.0
 }
 
-/// One connection may hold 12 MiB of the pool. That is 3,000 short calls, but fewer than 1,000 streams.
+/// One connection may hold 12 MiB of the memory pool for calls. That suffices for 3,000 short calls, but for fewer than
+/// 1,000 streams.
 #[tokio::test]
 async fn waiting_locks_and_campaigns_count_as_streams() {
     let cluster = start().await;

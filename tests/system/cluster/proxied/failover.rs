@@ -1,5 +1,5 @@
-//! Clients of the gRPC proxy whose member answers pings, but cannot serve. The partitions cut only the traffic between
-//! members.
+//! Tests that the gRPC proxy fails over from a member that responds to pings but cannot serve requests. The partitions
+//! block only the traffic between members.
 
 use std::path::Path;
 use std::time::Duration;
@@ -60,7 +60,7 @@ impl Client {
         request
     }
 
-    /// Returns the id of the member that has answered.
+    /// Makes a call, and returns the ID of the member that responded.
     async fn call(&self, call: Call, deadline: Duration) -> Result<u64, Status> {
         let mut kv = KvClient::new(self.channel.clone());
         let rpc = async {
@@ -88,7 +88,7 @@ impl Client {
         Ok(header.ok_or_else(|| Status::unknown("no response"))?.member_id)
     }
 
-    /// The id of this client's member.
+    /// Returns the ID of the member to which the proxy sends this client's calls.
     async fn member(&self) -> u64 {
         self.call(Call::SerializableRead, LIMIT).await.expect("every member answers such a read")
     }
@@ -114,7 +114,8 @@ async fn enable_authentication(channel: Channel) -> String {
     let user = pb::AuthUserAddRequest { name: root(), password: root(), ..Default::default() };
     let grant = pb::AuthUserGrantRoleRequest { user: root(), role: root() };
     let login = pb::AuthenticateRequest { name: root(), password: root() };
-    // An election may interrupt a step that has had its effect. Only the login tells whether all have.
+    // An election may interrupt a step that has already taken effect. Only a successful login shows that all steps
+    // have.
     let mut token = None;
     until("root can log in", async || {
         drop(auth.user_add(user.clone()).await);
@@ -127,7 +128,8 @@ async fn enable_authentication(channel: Channel) -> String {
     token.expect("the login has succeeded")
 }
 
-/// Each member has a client that writes, one that reads, and one that renews a lease.
+/// Checks that the proxy's clients fail over to the majority when the leader is partitioned. Each member starts with
+/// one client that writes, one that reads, and one that renews a lease.
 async fn check_partitioned_leader(binary: &Path, authentication: Authentication) {
     let options = Options { binary: binary.to_owned(), ..Options::with_flags(&["--bcrypt-cost=4"]) };
     let cluster = Cluster::start_with(3, options).await;
@@ -221,6 +223,6 @@ async fn a_learner_fails_only_one_call() {
         assert_eq!(refusal.message(), "etcdserver: rpc not supported for learner");
     }
     client.call(Call::Put, LIMIT).await.expect("the client has moved to the voter");
-    // Otherwise, it would be the learner's turn again.
+    // Round-robin would assign the next client to the learner, unless the proxy avoids it.
     Client::anonymous(proxy.channel()).call(Call::Put, LIMIT).await.expect("a new client avoids the learner");
 }

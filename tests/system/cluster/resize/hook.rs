@@ -1,11 +1,13 @@
-//! `decklog resize` as the hook of the chart. tests/deploy/kubeadm.sh runs it with the chart's own records.
+//! Tests `decklog resize` as the Helm chart's hook. A *record* is the JSON description of the installed or the desired
+//! Helm release. tests/deploy/kubeadm.sh runs the hook with the records that the chart generates.
 
 use serde_json::{Value, json};
 
 use super::{expect, launch_named};
 use crate::support::server::{Server, decklog_program};
 
-/// The hook for a change between two records, with the probes of the members at these URLs.
+/// Returns the hook's arguments for a change from the `installed` to the `desired` release record. `urls` serve as both
+/// the members' endpoints and their probe URLs.
 fn hook(size: u32, [installed, desired]: [&Value; 2], urls: &[&str]) -> String {
     let mut args =
         format!("resize {size} --wait=removals --chart-installed={installed} --chart-wanted={desired}");
@@ -76,7 +78,7 @@ async fn a_new_secret_must_hold_the_stored_password() {
         expect(&format!("ctl --endpoints={url} {step}"), 0, "").await;
     }
     let record = |secret| json!({"settings": {"login": "required", "rootSecret": secret}, "pods": ""});
-    // The records of the chart 0.4.0 name no Secret.
+    // The release records of chart 0.4.0 do not specify a Secret.
     let (old, new, unknown) = (record("old"), record("new"), pods(""));
     for (size, records, password, code, text) in [
         (1, [&old, &new], "wrong", 1, "rejects root's password from the Secret new"),
@@ -135,7 +137,7 @@ async fn the_data_source_cannot_change_while_members_may_need_it() {
 async fn rejected_connections_are_not_mistaken_for_an_outage() {
     let absent = launch_named(decklog_program(), "m0");
     let args = hook(3, [&pods("old"), &pods("new")], &[absent.client_url().as_str(); 3]);
-    // A name with an empty label fails without a question to DNS.
+    // A host name with an empty label fails to resolve without a DNS query.
     for (ready, known, code, text) in [
         ("localhost", "localhost", 1, "cannot reach them"),
         ("no..name", "no..name", 1, "cannot reach them"),

@@ -1,11 +1,12 @@
-//! The command that a pod of the chart runs before it stops. tests/deploy/kubeadm.sh runs it in real pods.
+//! Tests the preStop command of the Helm chart's pods. tests/deploy/kubeadm.sh runs it in real pods.
 
 use std::time::{Duration, Instant};
 
 use super::expect;
 use crate::cluster::members::Cluster;
 
-/// The chart 0.4.0 may run this program, and gives the command an hour.
+/// Chart 0.4.0 may run the current binary, and allows its preStop command an hour. The command must return after a
+/// short pause, even if the quorum needs the member.
 #[tokio::test]
 async fn a_member_that_the_quorum_needs_stops_after_a_pause() {
     let mut cluster = Cluster::start(3).await;

@@ -1,5 +1,6 @@
-//! Every call by every kind of caller, over gRPC and as JSON, compared with etcd. docs/users.md has the resulting table.
-//! Each caller gets new servers, because the calls that it may make change their state.
+//! Compares authorization with etcd's, for every call by every kind of caller, over gRPC and the JSON gateway.
+//! docs/users.md has the resulting table. Each caller gets new servers, because the calls that it is allowed to make
+//! change their state.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -33,7 +34,7 @@ const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
 /// The calls that tell the kinds of callers apart.
 const PROBES: [&str; 3] = ["MemberList ", "Range \"own/a\"", "UserList "];
-/// The callers, with their answers to `PROBES` over gRPC.
+/// Each caller's certificate and token, and the expected responses to `PROBES` over gRPC.
 const CALLERS: [(Certificate, Token, [&str; 3]); 12] = [
     (Certificate::None, Token::None, [NO_USER; 3]),
     (Certificate::None, Token::Invalid, [INVALID; 3]),
@@ -58,11 +59,12 @@ static METHODS: LazyLock<Vec<MethodDescriptor>> = LazyLock::new(|| {
 
 #[derive(Clone, Copy, Debug)]
 enum Certificate {
-    /// The server asks for none.
+    /// The server requests no client certificate.
     None,
-    /// It has this Common Name, and the server runs with `--client-cert-auth`.
+    /// The client certificate has this Common Name, and the server runs with `--client-cert-auth`.
     Named(&'static str),
-    /// The server has only `--trusted-ca-file`.
+    /// The client certificate has this Common Name, but the server only verifies it: it runs with `--trusted-ca-file`
+    /// and without `--client-cert-auth`.
     OnlyVerified(&'static str),
 }
 
@@ -90,7 +92,8 @@ struct Session {
 }
 
 impl Session {
-    /// The server has only a URL with TLS, because etcd's gateway would otherwise call it without a certificate.
+    /// Starts a server with users, and connects a client. The server has only a TLS URL, because etcd's gateway would
+    /// otherwise call the server without a certificate.
     async fn start(binary: &Path, server_name: &str, certificate: Certificate, token: Token) -> Self {
         let (dir, authority) = authority();
         let flags =
@@ -130,7 +133,7 @@ impl Session {
         Self { server, dialer, token, authority, _certificates: dir }
     }
 
-    /// All further gRPC calls pass through a proxy with TLS. The caller shows it the certificate of root.
+    /// Routes all further gRPC calls through a proxy with TLS. The caller presents root's certificate to the proxy.
     async fn add_proxy(&mut self) -> Proxy {
         let (member, authority) =
             ([self.server.launch.client_url().replace("http", "https")], &self.authority);
@@ -146,14 +149,15 @@ impl Session {
 
     async fn grpc(&self, call: &Call) -> String {
         let mut call = call.clone();
-        // etcd 3.5 lacks this call, which needs the rights of Range.
+        // etcd 3.5 lacks RangeStream, so it gets a Range call, which needs the same permissions.
         if call.path == RANGE_STREAM && self.server.launch.program != decklog_program() {
             call.path = "/etcdserverpb.KV/Range";
         }
         response_text(&self.server.channel, &self.token, &call).await
     }
 
-    /// The first answer, in the words of `grpc`. `None` if the gateway does not offer the call.
+    /// Makes a call through the JSON gateway, and returns the first response in the same text form as `grpc`. Returns
+    /// `None` if the gateway does not offer the call.
     async fn json(&self, call: &Call, headers: &[(&str, &str)]) -> Option<String> {
         let (path, ..) =
             GATEWAY_PATHS.iter().find(|(_, service, name)| call.path == format!("/{service}/{name}"))?;
@@ -207,14 +211,15 @@ fn every_call(peer_url: &str) -> Vec<Call> {
     streams.chain(calls::all("lock", peer_url)).chain([calls::disable()]).collect()
 }
 
-/// The name of each call with its answer.
+/// The name of each call with its response.
 type Responses = Vec<(String, String)>;
 
 fn response_to<'a>(responses: &'a Responses, call: &str) -> &'a str {
     &responses.iter().find(|(name, _)| name == call).expect("the call was made").1
 }
 
-/// Makes every call at both programs. Returns Decklog's answers for each of the callers.
+/// Makes every call at both etcd and Decklog, and panics if the responses differ unexpectedly. Returns Decklog's
+/// responses for each caller.
 async fn compare(
     etcd: &Path,
     route: Route,
@@ -231,7 +236,8 @@ async fn compare(
             continue;
         }
         let responses = async |binary: &Path| {
-            // etcd's gateway calls with the name in the server's certificate. An empty one adds nothing to the caller's.
+            // etcd's gateway authenticates with the Common Name of the server's certificate. An empty name gives the
+            // caller no extra permissions.
             let mut session = Session::start(binary, "", certificate, token).await;
             let has_proxy = route == Route::Proxy && binary == decklog_program();
             let _proxy = if has_proxy { Some(session.add_proxy().await) } else { None };
@@ -243,7 +249,7 @@ async fn compare(
         };
         let (from_etcd, from_decklog) = tokio::join!(responses(etcd), responses(decklog_program()));
         for ((name, expected), (_, found)) in from_etcd.iter().zip(&from_decklog) {
-            // In 3.5, the status needs root. Since 3.7, it needs the same as the member list.
+            // In etcd 3.5, Status requires root. Since 3.7, it needs the same permissions as MemberList.
             let expected =
                 if name == "Status " { response_to(&from_etcd, "MemberList ") } else { expected.as_str() };
             if expected != found && (name == "Status " || !calls::is_intended(name, expected, found)) {
@@ -303,8 +309,8 @@ async fn json_callers_are_authorized_as_in_etcd() {
     }
 }
 
-/// For JSON without a token, etcd takes the name in its own certificate, or none if the request has the header Accept.
-/// Decklog judges the client's certificate in both cases.
+/// For a JSON request without a token, etcd uses the Common Name of its own certificate, or no name if the request has
+/// an `Accept` header. Decklog uses the client's certificate in both cases.
 #[tokio::test]
 async fn the_gateway_does_not_authenticate_with_the_server_certificate() {
     let Some(etcd) = peer_or_skip("the_gateway_does_not_authenticate_with_the_server_certificate", "etcd")

@@ -1,4 +1,4 @@
-//! Calls for all access rights, with arguments that change little.
+//! Sample calls that exercise every permission check, with arguments that change little of the server's state.
 
 use bytes::Bytes;
 use decklog::wire::etcdserverpb as pb;
@@ -19,7 +19,7 @@ pub struct Call {
     pub message: Bytes,
     /// Keeps the request stream open. Otherwise the server ends the call.
     pub stays_open: bool,
-    /// Describes the relevant part of an answer.
+    /// Describes the relevant part of a response.
     pub describe: fn(Bytes) -> String,
 }
 
@@ -295,7 +295,7 @@ pub fn all(unique: &str, peer_url: &str) -> Vec<Call> {
         .collect()
 }
 
-/// `all` leaves this call out, because it ends all checks if it succeeds.
+/// Returns the AuthDisable call. `all` omits it, because its success turns off all permission checks.
 pub fn disable() -> Call {
     call("/etcdserverpb.Auth/AuthDisable", "", &pb::AuthDisableRequest {})
 }
@@ -304,7 +304,8 @@ pub fn disable() -> Call {
 pub fn is_intended(description: &str, expected: &str, found: &str) -> bool {
     // Every user may read the status of a member. Everyone may ask whether authentication is on.
     let is_open = found == "allowed" && description.contains("Status");
-    // These errors have a code in etcd 3.7, or in the service that locks and elections use.
+    // etcd 3.5 returns these errors as `Unknown`. They have a specific code in etcd 3.7, or in the service that locks
+    // and elections use.
     let text = expected.strip_prefix("Unknown: ").map(|text| text.trim_start_matches("auth: "));
     let has_code = text.is_some_and(|text| found.ends_with(&text.replace("user not", "user name not")));
     // Decklog returns an error to users who may not observe an election.

@@ -1,4 +1,4 @@
-//! Passwords, the flags for tokens, and calls with an old token or without one. etcd gets the same requests.
+//! Tests passwords, the token flags, and calls with an old token or without one. etcd gets the same requests.
 
 use std::path::PathBuf;
 
@@ -50,7 +50,7 @@ async fn a_password_can_be_changed_by_its_hash() {
         let refused = change(hash.clone()).await.expect_err("the hash is not in base64");
         assert_eq!(refused.message(), "auth: authentication failed, password was given for no password user");
         log_in(&server.channel, "part").await.expect("the old password is still correct");
-        // The program base64 breaks its lines.
+        // The `base64` command wraps its output after 76 characters.
         change(format!("{}\n{}\n", &base64[..76], &base64[76..])).await.expect("root may change this");
         log_in(&server.channel, "part").await.expect_err("the old password is wrong");
         let login = pb::AuthenticateRequest { name: "part".to_owned(), password: "new".to_owned() };
@@ -78,9 +78,10 @@ async fn a_caller_without_a_login_gets_no_lease() {
     }
 }
 
-/// The answers to signed tokens from before a change of roles.
+/// Makes calls with signed tokens (JWTs) that were issued before a role change. Returns a description of each call with
+/// its response.
 async fn responses_to_old_tokens(binary: &Path, key: &Path) -> Vec<(String, String)> {
-    // Templates leave unused options empty.
+    // Deployment templates leave the unused options of `--auth-token` empty.
     let jwt = format!("--auth-token=jwt,sign-method=HS256,priv-key={},pub-key=,ttl=", key.display());
     let (server, root) = with_users(binary, &[&jwt]).await;
     let part = log_in(&server.channel, "part").await.expect("the password is correct");

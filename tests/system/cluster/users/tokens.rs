@@ -1,5 +1,5 @@
-//! Tokens at a member that lags. A new one counts at once. One that has ended stays ended, also if that member still
-//! accepts it.
+//! Tests tokens at a lagging member. A new token is valid there immediately. A revoked token stays revoked, even while
+//! the lagging member still accepts it.
 
 use decklog::wire::v3lockpb::LockRequest;
 use decklog::wire::v3lockpb::lock_client::LockClient;
@@ -12,7 +12,7 @@ use crate::cluster::network::Link;
 use crate::support::http_client;
 use crate::support::until::until;
 
-/// Ends all tokens of root.
+/// Changes root's password, which revokes all of root's tokens.
 async fn change_password(endpoint: &Channel) {
     retry_until_ok(async || {
         let token = log_in(endpoint, "root").await?;
@@ -23,7 +23,7 @@ async fn change_password(endpoint: &Channel) {
     .await;
 }
 
-/// A read that a member answers alone.
+/// Makes a serializable read, which the member serves without contacting its peers.
 async fn read_locally(endpoint: &Channel, token: &str) -> Result<(), Status> {
     let range = pb::RangeRequest { key: "own/a".into(), serializable: true, ..Default::default() };
     KvClient::new(endpoint.clone()).range(with_token(range, token)).await.map(drop)
@@ -34,7 +34,8 @@ fn has_pending_proposals(url: &str) -> bool {
     !http_client::get(port, "/metrics").body.contains("\netcd_server_proposals_pending 0\n")
 }
 
-/// A cluster, a follower that hears nothing from the others, and a token of root that only this follower accepts.
+/// Starts a cluster, and blocks all messages to one follower. Returns the cluster, the follower, and a revoked root
+/// token that only this follower still accepts.
 async fn lagging_follower(flags: &[&str]) -> (Cluster, usize, String) {
     let cluster = Cluster::start_with(3, Options::with_flags(flags)).await;
     let leader = cluster.leader().await;
@@ -70,7 +71,7 @@ async fn a_lagging_member_cannot_revive_a_revoked_token() {
     }
 }
 
-/// `apply` does not check the revision of the user for these calls.
+/// Covers the calls for which `apply` does not check the caller's auth revision.
 #[tokio::test]
 async fn a_revoked_token_changes_nothing_through_lagging_members() {
     let (cluster, follower, token) = lagging_follower(&["--bcrypt-cost=4", STEADY]).await;
@@ -85,7 +86,7 @@ async fn a_revoked_token_changes_nothing_through_lagging_members() {
     let mut locks = LockClient::new(endpoint.clone());
     let (responses, locked, ()) =
         tokio::join!(futures_util::future::join_all(responses), locks.lock(lock), async {
-            // This read follows the calls on their connection.
+            // This read shares its connection with the pending calls, and is sent after them.
             read_locally(&endpoint, &token).await.expect("the follower still accepts the token");
             cluster.network.heal();
         });
@@ -114,7 +115,7 @@ async fn a_token_may_arrive_before_authentication_is_applied() {
     prepare(&at_leader).await.expect("users and keys are created");
     let token = log_in(&at_leader, "part").await.expect("the password is correct");
     let (response, ()) = tokio::join!(read(&at_follower, &token), async {
-        // This read follows the other one on their connection.
+        // This read shares the connection of the read with the token, and is sent after it.
         read_locally(&at_follower, "").await.expect("the follower still needs no login");
         cluster.network.heal();
     });

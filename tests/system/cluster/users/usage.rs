@@ -1,4 +1,4 @@
-//! Reports of usage show a caller only what it may read.
+//! Tests that usage reports show a caller only the keys that it may read.
 
 use decklog::wire::usage::usage_client::UsageClient;
 use decklog::wire::usage::{LoadRequest, SpaceRequest};
@@ -16,7 +16,7 @@ async fn usage_shows_only_readable_keys() {
         let load = usage.load(with_token(LoadRequest::default(), token)).await.expect_err("no user");
         assert_eq!((space.code(), load.code()), (code, code));
     }
-    // A refused call leaves no name behind.
+    // A denied call must not leave its key prefix in the load report.
     let part = log_in(&server.channel, "part").await.expect("the password is correct");
     let mut kv = KvClient::new(channel(&server.launch.client_url()));
     for key in ["own/b", "planted/a"] {

@@ -1,4 +1,5 @@
-//! Random calls that may change the replicated state. They are sent as bytes, because some are no valid protobuf.
+//! Generates random calls that may change the replicated state. They are sent as raw bytes, because some are not valid
+//! protobuf.
 
 use std::fmt::Debug;
 
@@ -31,7 +32,7 @@ pub enum Call {
     Compaction,
 }
 
-/// The member that gets a call. etcd is spared the calls with which it harms itself.
+/// The kind of member that receives a call. Calls that would crash etcd or corrupt its data are not sent to etcd.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Receiver {
     Decklog,
@@ -57,7 +58,8 @@ impl Call {
         matches!(self, Self::Plain { method, .. } if !method.starts_with("KV/") && !method.starts_with("Lease/"))
     }
 
-    /// The same call with single keys for its empty ranges. An import refuses those, unless root has sent them.
+    /// Replaces the empty ranges of a transaction with single keys. An import refuses empty ranges unless root sent
+    /// them.
     pub fn without_empty_ranges(self) -> Self {
         let Self::Plain { method: TXN, message, .. } = &self else { return self };
         // The deepest transactions have only a put.
@@ -66,7 +68,7 @@ impl Call {
         Self::new(TXN, &txn)
     }
 
-    /// The error is the text of the refusal.
+    /// Sends the call. Returns the error message if the member rejects it.
     pub async fn send(&self, channel: &Channel, token: Option<&str>) -> Result<(), String> {
         let sent = tokio::time::timeout(LIMIT, self.try_send(channel, token)).await;
         sent.expect("the member answers").map_err(|status| status.message().to_owned())
@@ -125,7 +127,7 @@ fn txn_of(operations: impl IntoIterator<Item = Operation>) -> pb::TxnRequest {
     pb::TxnRequest { success, ..Default::default() }
 }
 
-/// Deletes all keys, and puts the key of a compaction again.
+/// Returns a transaction that deletes all keys, and then puts the key that `Call::Compaction` writes.
 pub fn replace_all_keys() -> Call {
     let all = pb::DeleteRangeRequest { key: "a".into(), range_end: "\0".into(), prev_kv: false };
     Call::new(TXN, &txn_of([Operation::RequestDeleteRange(all), Operation::RequestPut(put_of("p"))]))
@@ -150,7 +152,8 @@ fn grant_permission(role: &str, permission: Permission) -> Call {
     Call::new("Auth/RoleGrantPermission", &request)
 }
 
-/// The calls that turn authentication on. ann may write all keys, and bob may read them.
+/// Returns the calls that create the users and enable authentication. ann may write all generated keys, and bob may
+/// read them.
 pub fn auth_setup() -> Vec<Call> {
     let all = |perm_type| Permission { perm_type, key: "p".into(), range_end: "q".into() };
     let roles = ROLES.map(|name| Call::new("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: name.into() }));
@@ -196,7 +199,7 @@ impl Generator {
             _ => self.txn(3),
         };
         if receiver == Receiver::OneOfSeveralEtcds {
-            // Only the member with the client checks these revisions.
+            // Only the etcd member that serves the client checks the revision of a range, so members could diverge.
             for operation in txn.success.iter_mut().chain(&mut txn.failure) {
                 if let Some(Operation::RequestRange(range)) = &mut operation.request {
                     range.revision = 0;
@@ -206,7 +209,8 @@ impl Generator {
         if receiver == Receiver::Decklog { txn } else { avoid_etcd_crash(txn) }
     }
 
-    /// Most calls end an alarm, so that most writes pass. etcd crashes on an unknown type.
+    /// Generates an alarm request. Most deactivate an alarm, so that most writes succeed. Only Decklog gets unknown
+    /// alarm types, because they crash etcd.
     fn alarm(&mut self, receiver: Receiver) -> pb::AlarmRequest {
         let is_invalid = receiver == Receiver::Decklog && self.one_in(8);
         let alarm = if is_invalid { 7 } else { self.pick(&[1, 1, 2]) };
@@ -243,8 +247,8 @@ impl Generator {
                 message: Bytes::from_static(b"\x0a\x04caf\xe9"),
                 text: "a name that is not UTF-8".to_owned(),
             },
-            // Above 12 permissions, etcd sorts those with equal keys in any order. So only the role that gets few has
-            // equal keys.
+            // etcd orders permissions with equal keys arbitrarily once a role has more than 12. Only the second role,
+            // which gets few permissions, may therefore have equal keys.
             18 => grant_permission(ROLES[1], Permission { perm_type, key, range_end }),
             _ => {
                 let range_end = if key.len() > 4 { self.whole_prefix_end() } else { Bytes::new() };

@@ -17,7 +17,8 @@ use crate::support::until::wait_for;
 #[derive(Debug, PartialEq)]
 pub struct Contents {
     revision: i64,
-    /// The compacted revision and the hash. etcd's hash of no keys depends on the progress of its compaction.
+    /// The compacted revision and the hash. The hash is 0 if there are no keys, because etcd's value then depends on
+    /// the progress of its compaction.
     hash: (i64, u32),
     pairs: Vec<KeyValue>,
     leases: Vec<i64>,
@@ -27,7 +28,8 @@ pub struct Contents {
     permissions: Vec<Option<Vec<Permission>>>,
 }
 
-/// Ends all alarms, because they refuse reads. Repeats the calls during an election.
+/// Reads a member's replicated state, retrying during elections. First deactivates all alarms, because they can block
+/// reads.
 pub async fn contents(channel: &Channel, token: Option<&str>) -> Contents {
     let mut last = None;
     let read = wait_for(async || read(channel, token).await.map_err(|status| last = Some(status)).ok()).await;

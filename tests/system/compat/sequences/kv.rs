@@ -69,7 +69,7 @@ impl Generator {
         CompactionRequest { revision: self.revision(), physical: self.one_in(2) }
     }
 
-    /// The end of all keys with this program's prefix, which ends in a slash.
+    /// Returns the range end that covers all keys with this sequence's prefix, which ends in a slash.
     pub fn whole_prefix_end(&self) -> bytes::Bytes {
         [&self.prefix.as_bytes()[..self.prefix.len() - 1], b"0"].concat().into()
     }

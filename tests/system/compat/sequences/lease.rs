@@ -1,4 +1,4 @@
-//! Random lease requests. Leases live much longer than a program, so none expires during it.
+//! Random lease requests. TTLs are much longer than an operation sequence, so no lease expires during one.
 
 use decklog::wire::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
@@ -19,7 +19,7 @@ impl Generator {
         }
     }
 
-    /// No lease, one of a few ids that programs choose, an id that the server chose, or an unknown id.
+    /// Picks a lease ID: none, one of the few that sequences request, one that the server chose, or an unknown one.
     pub fn lease_id(&mut self) -> i64 {
         match self.below(12) {
             0 => 0,
@@ -36,7 +36,7 @@ impl Generator {
             1 => -7,
             _ => self.pick(&[101, 102, 103]),
         };
-        // Times far apart, so that the order by remaining time does not depend on milliseconds.
+        // The TTLs are far apart, so that the order of leases by remaining TTL does not depend on timing.
         let ttl = self.pick(&[600, 6_000, 60_000, 9_000_000_000, 9_000_000_001, i64::MAX]);
         LeaseGrantRequest { ttl, id }
     }

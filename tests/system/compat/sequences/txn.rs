@@ -65,7 +65,8 @@ impl Generator {
         RequestOp { request }
     }
 
-    /// The allowed number of operations, one fewer or one more: as compares, in a branch or in a nested Txn.
+    /// Generates a Txn with the maximum number of operations, one fewer or one more, as compares, in a branch or
+    /// nested.
     fn txn_near_limit(&mut self) -> TxnRequest {
         let count = MAX_TXN_OPS + self.below(3) as usize - 1;
         let key = self.key();

@@ -1,4 +1,4 @@
-//! Random watch requests. A watch stays open to the end of its program unless it is canceled.
+//! Random watch requests. Unless it is canceled, a watch stays open until its operation sequence ends.
 
 use decklog::wire::etcdserverpb::WatchCreateRequest;
 

@@ -6,7 +6,7 @@ use decklog::wire::{Event, EventType, KeyValue};
 const NO_PUT: i32 = 0;
 const NO_DELETE: i32 = 1;
 
-/// The pair of an event. That of a deletion has only key and revision.
+/// Decodes the key-value pair of an event. For a deletion, it has only the key and the revision.
 pub fn pair(event: &Event) -> KeyValue {
     let pair = event.kv.as_ref().expect("every event has a pair");
     pair.decode().expect("a server sends pairs that can be decoded")

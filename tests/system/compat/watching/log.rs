@@ -1,5 +1,5 @@
-//! The log of one watch stream, watch by watch. Servers may batch events in different ways, so the log does not keep
-//! the batches. It refuses a revision that is split over responses, and events out of order.
+//! Records the responses of one watch stream, by watch. Servers may batch events differently, so batch boundaries are
+//! not recorded. A revision that is split across responses, or events out of order, cause an error.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use tonic::Status;
 use super::expected::{delivers, pair};
 use crate::compat::resolve::{Resolver, normalize_header};
 
-/// The watch id of answers that belong to no watch.
+/// The watch ID in responses that belong to no watch.
 const NO_WATCH: i64 = -1;
 
 /// The responses and events of each stream and watch id, in order.
@@ -27,10 +27,10 @@ pub enum Item {
 pub struct StreamLog {
     items: BTreeMap<i64, Vec<Item>>,
     open: BTreeMap<i64, OpenWatch>,
-    /// The create request without an answer.
+    /// The watch whose create request still awaits its response.
     pending: Option<OpenWatch>,
     progress_revisions: Vec<i64>,
-    /// Progress was requested repeatedly. Answers may then come late, after the start of newer watches.
+    /// Progress was requested repeatedly, so progress responses may arrive late, after newer watches have started.
     is_polled: bool,
 }
 
@@ -43,7 +43,7 @@ struct OpenWatch {
     last_revision: i64,
     /// The last response was a fragment, and more of its events follow.
     has_more_fragments: bool,
-    /// The revision of the last progress answer. All events up to it have come.
+    /// The revision of the last progress response. All events up to that revision have arrived.
     progress: i64,
 }
 
@@ -61,7 +61,7 @@ impl StreamLog {
         });
     }
 
-    /// Whether the create request is answered.
+    /// Checks whether the last create request has received its response.
     pub fn is_created(&self) -> bool {
         self.pending.is_none()
     }
@@ -74,7 +74,7 @@ impl StreamLog {
         !self.open.is_empty()
     }
 
-    /// Whether the server must answer a progress request when the store is at `revision`.
+    /// Checks whether the server must respond to a progress request when the store is at `revision`.
     pub fn expects_progress_response(&self, revision: i64) -> bool {
         self.has_open_watch() && self.open.values().all(|watch| watch.start <= revision)
     }
@@ -87,7 +87,7 @@ impl StreamLog {
         &self.progress_revisions
     }
 
-    /// All events of all watches. The reference stream has one watch.
+    /// Returns all events of all watches. For the reference stream, which has one watch, this is the store's history.
     pub fn history(&self) -> Vec<Event> {
         let items = self.items.values().flatten();
         let events = items.filter_map(|item| match item {
@@ -144,7 +144,7 @@ impl StreamLog {
         Ok(())
     }
 
-    /// The log with the program's lease ids.
+    /// Returns the recorded items by watch ID, with placeholders for server-chosen lease IDs.
     pub fn normalize(&self, resolver: &Resolver) -> BTreeMap<i64, Vec<Item>> {
         let mut items = self.items.clone();
         for item in items.values_mut().flatten() {
@@ -221,7 +221,7 @@ fn header_revision(response: &WatchResponse) -> i64 {
     response.header.as_ref().map_or(0, |header| header.revision)
 }
 
-/// A valid progress answer with the header of `response`.
+/// Builds a valid progress response with the header of `response`.
 fn progress_of(response: &WatchResponse) -> WatchResponse {
     WatchResponse { header: response.header, watch_id: NO_WATCH, ..Default::default() }
 }

@@ -25,7 +25,7 @@ const WITHOUT_SUCCESSOR: [(&str, &str); 11] = [
     ("proxy-write-timeout", "1"),
     ("discovery", "http://127.0.0.1:1/token"),
 ];
-/// If these were ignored, the member would form a cluster of its own.
+/// Removed flags that must be refused. If they were ignored, the member would form a cluster of its own.
 const REFUSED: [&str; 2] = ["proxy", "discovery"];
 
 /// The configuration without its warnings and the warnings, or the error.
@@ -44,7 +44,8 @@ fn load(args: &[String], env: &[(String, String)]) -> Outcome {
     }
 }
 
-/// The outcomes of a flag, its variable and its key in a file. Warnings and errors use the returned names.
+/// Loads a setting as a flag, a variable and a key in a file. Returns each outcome with the name that its warnings and
+/// errors use.
 fn outcome_of_each_form(name: &str, value: &str) -> Vec<(String, Outcome)> {
     let temp_dir = tempfile::tempdir().expect("a temporary folder");
     let file = temp_dir.path().join("config");
@@ -72,7 +73,7 @@ fn assert_acts_like(old: (&str, &str), new: (&str, &str), successor: &str) {
                 assert_eq!(warnings.iter().map(|warning| as_new(warning)).collect::<Vec<_>>(), expected);
             }
             (Err(old_error), Err(new_error)) => {
-                // Only the names and the paths of files differ.
+                // Compare only the reasons, because the errors differ in the flag's name and the file's path.
                 let reason = |error: &str| error.split_once(" is refused: ").expect(error).1.to_owned();
                 assert_eq!(reason(&old_error), reason(&new_error));
                 assert!(old_error.contains(&format!("{old_name}=")), "{old_error}");
@@ -143,7 +144,7 @@ fn old_flags_act_like_successors_or_warn() {
     }
 }
 
-/// etcd's sample file sets these defaults.
+/// etcd's sample configuration file sets removed flags to their defaults, which must cause no warning or error.
 #[test]
 fn defaults_of_removed_flags_change_nothing() {
     let defaults = load(&[], &[]).expect("the defaults are valid");
@@ -154,7 +155,8 @@ fn defaults_of_removed_flags_change_nothing() {
     }
 }
 
-/// Their order does not matter. etcd 3.6 refuses both together only for feature gates and one other flag.
+/// A deprecated flag wins over its successor in either order. etcd 3.6 refuses the combination only for feature gates
+/// and `--warning-unary-request-duration`.
 #[test]
 fn a_deprecated_flag_overrides_its_successor() {
     let new = "watch-progress-notify-interval";

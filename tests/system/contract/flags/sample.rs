@@ -1,4 +1,5 @@
-//! For each flag a value other than the default, and the forms that set it.
+//! Provides a non-default sample value for each flag, and the equivalent ways to set it. A flag's *companions* are the
+//! other flags that it needs.
 
 use decklog::config::flags::{Flag, Kind};
 use serde_json::{Value, json};

@@ -75,7 +75,7 @@ async fn metrics_count_each_request() {
     check_requests(&before, &after);
     let applied = after.value("etcd_server_proposals_applied_total", &[]);
     assert_eq!(applied, after.value("etcd_server_proposals_committed_total", &[]));
-    // Thirteen requests of `work` go through the log, and the revocation of the expired lease.
+    // Thirteen requests of `work` go through the raft log, plus the revocation of the expired lease.
     assert_eq!(applied - before.value("etcd_server_proposals_applied_total", &[]), 14.0);
     assert_eq!(after.value("etcd_mvcc_range_total", &[]) - before.value("etcd_mvcc_range_total", &[]), 6.0);
     assert_eq!(after.value("etcd_mvcc_db_open_read_transactions", &[]), 0.0);
@@ -109,8 +109,8 @@ async fn metric_values_match_etcd() {
     }
 }
 
-/// How much the requests of `work` raise some counters, and all metrics after them. The absolute values vary, because
-/// the start polls the status until the server is ready.
+/// Sends the requests of `work`. Returns how much they increase some counters, and all metrics afterwards. The
+/// counters' absolute values vary, because the test polls the status until the server is ready.
 async fn increases(server: &MeasuredServer) -> (Vec<(String, f64)>, Scrape) {
     let before = Scrape::of(server).await;
     let _watch = work::send_all_requests(server).await;

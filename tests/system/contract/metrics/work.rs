@@ -1,4 +1,4 @@
-//! The requests before metrics are compared: some of every kind that a single member serves.
+//! Sends the workload that precedes a comparison of metrics: some requests of every kind that a single member serves.
 
 use std::time::Duration;
 

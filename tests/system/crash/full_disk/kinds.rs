@@ -1,5 +1,5 @@
-//! The same story on each kind of file system. A foreign file fills it and stays. The server restarts there, and gets
-//! its space back by a deletion, a compaction and a defragmentation.
+//! Runs one full-disk scenario on each kind of file system. An unrelated file fills the disk and stays. The server
+//! restarts there, and regains space through a deletion, a compaction and a defragmentation.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -15,10 +15,10 @@ use crate::support::until::LIMIT;
 
 /// The smallest size of XFS is 300 MiB.
 const DISK_MEBIBYTES: u64 = 512;
-/// More than a server needs to accept writes again.
+/// The size of the data to delete, which frees more space than a server needs to accept writes again.
 const BULK_MEBIBYTES: usize = 90;
 
-/// Allocates most of the space, which is faster than writing it.
+/// Fills the disk. Most of the space is allocated with `fallocate`, which is faster than writing it.
 pub(super) fn fill(disk: &SmallDisk) {
     let (file, chunk_bytes) = (File::create(disk.path.join("allocated")).expect("created"), 4 << 20);
     let mut end = 0;

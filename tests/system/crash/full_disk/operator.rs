@@ -25,7 +25,7 @@ fn etcdctl(binary: &Path, member: &Member, args: &[&str]) -> String {
     printed
 }
 
-/// Prints the free space, and the size of the ballast.
+/// Prints the free space, and the size of the `ballast` file, which reserves space for recovery from a full disk.
 fn print_free_space(disk: &SmallDisk, when: &str) {
     let free = rustix::fs::statvfs(&disk.path).map_or(0, |found| found.f_bavail * found.f_frsize);
     let ballast = fs::metadata(disk.path.join("data/member/store/ballast")).map_or(0, |found| found.len());

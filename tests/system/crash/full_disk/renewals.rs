@@ -20,7 +20,7 @@ async fn a_lease_with_a_checkpoint_is_renewed_on_a_full_disk() {
         left.is_ok_and(|left| left.into_inner().ttl < 599)
     })
     .await;
-    // A clean stop writes the checkpoint.
+    // A clean shutdown writes a checkpoint of the lease's remaining TTL.
     process.stop().await;
     let process = member.start().await;
     process.lease().lease_grant(LeaseGrantRequest { id: 2, ttl: 200 }).await.expect("there is space");

@@ -1,5 +1,5 @@
-//! A full disk whose garbage lies between live values, so that space is freed only by copying. The operator follows the
-//! manual, which has no defragmentation: delete some keys at a time, and compact.
+//! Tests a full disk on which deleted values lie between live ones, so that space can be freed only by copying. The
+//! test follows the manual's procedure, which needs no defragmentation: delete some keys at a time, and compact.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::{SmallDisk, Writer, wait_until_writable};
 use crate::crash::process::{Member, Process};
 use crate::support::until::until;
 
-/// Two thirds of this are more than a server needs to accept writes again.
+/// The size of the data. Deleting two thirds of it frees more space than a server needs to accept writes again.
 const DATA_BYTES: usize = 120_000_000;
 const COMPACTION_DEADLINE: Duration = Duration::from_secs(300);
 
@@ -121,7 +121,8 @@ async fn small_values_on_fuse() {
     recover_on("fuse", &[1000]).await;
 }
 
-/// The tombstones of an expiry need more room than the reserve has, and the compaction that would free it must wait for them.
+/// Revoking a lease with many long keys writes more tombstones than the reserved space holds. The compaction that would
+/// free space must wait for those tombstones, so the member must ask for a larger volume.
 #[tokio::test]
 async fn member_that_cannot_free_space_reports_the_remedy() {
     let temp_dir = tempfile::tempdir().expect("a temporary folder");
@@ -151,8 +152,8 @@ async fn member_that_cannot_free_space_reports_the_remedy() {
     writer.check(&process).await;
 }
 
-/// Prevents this bug: a compaction used up the reserve for copies of old blocks, and never reached the garbage behind
-/// them.
+/// Regression test: a compaction used up the reserved space by copying old blocks with little garbage, and never
+/// reached the garbage behind them.
 #[tokio::test]
 async fn small_values_with_little_garbage_precede_the_bulk() {
     const KEYS: usize = 280_000;

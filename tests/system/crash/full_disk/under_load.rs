@@ -1,5 +1,5 @@
-//! A disk that is full repeatedly, at random moments under load. The server is killed and started on the full disk.
-//! Writes of the store also fail in the middle.
+//! Tests a disk that fills up repeatedly, at random times under load. The server is killed and restarted on the full
+//! disk. Other tests make the store's writes fail partway through.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -20,11 +20,12 @@ use crate::support::seeds::seed;
 
 const WRITERS: usize = 4;
 const ROUNDS: usize = 8;
-/// The engine may write nothing while the disk is briefly full. More rounds follow until one has reached it.
+/// The storage engine may write nothing while the disk is briefly full. Rounds continue up to this limit until one of
+/// its writes has failed.
 const MAX_ROUNDS: usize = 10 * ROUNDS;
 /// The unit of `st_blocks` on any file system.
 const BLOCK_BYTES: u64 = 512;
-/// Starts on a full disk, each with a kill immediately after it.
+/// The number of startups on a full disk in each round, each followed immediately by a kill.
 const STARTS: u32 = 3;
 /// Duration of the load before the disk is full, in milliseconds.
 const LOAD_MILLIS: std::ops::Range<u64> = 30..400;
@@ -79,7 +80,7 @@ async fn read(process: &Process) {
     }
 }
 
-/// Checks that the log and the ballast have allocated all their bytes.
+/// Checks that the WAL files and the `ballast` file (the reserved space) have no holes.
 fn check_reserved_space(data: &Path) {
     let wal_files = fs::read_dir(data.join("member/wal"))
         .expect("the log exists")
@@ -140,8 +141,9 @@ async fn repeatedly_full_disk_loses_nothing() {
     println!("{}", workload.summary());
 }
 
-/// Makes the store's writes fail in the middle, by `bad_disk.c`. In every other run, only those of its engine fail, which
-/// is then reopened. A store batch without space for its blocks never reaches the engine.
+/// Makes the store's writes fail partway through, using `bad_disk.c`. In every other round, only the storage engine's
+/// writes fail, which makes the store reopen the engine. When all writes fail, a batch without space for its blocks
+/// never reaches the engine.
 async fn fail_writes_of_the_store(test: &str, fault: &str, read_meanwhile: impl AsyncFn(&Process)) {
     let seed = seed();
     let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");

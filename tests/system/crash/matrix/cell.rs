@@ -1,5 +1,6 @@
-//! One cell of the matrix. The fault begins during writes. The member, here called the victim, first runs with it and
-//! then starts with it, because it uses many files only at a start. Faults of calls end after that. Damage stays.
+//! Runs one cell of the disk fault matrix. The fault starts during writes. The affected member, the *victim*, first
+//! keeps running with the fault and then restarts with it, because it uses many files only at startup. System call
+//! faults are then cleared, whereas file corruption stays.
 
 use std::fs;
 use std::path::Path;
@@ -16,13 +17,13 @@ use super::test_cluster::{PREPARED_ROUNDS, REQUEST_TIMEOUT, TestCluster};
 use crate::support::roaming::{self, RoamingClient};
 use crate::support::until::{until, wait_for_within};
 
-/// Only one of the first reads of a process fails, which is mostly a read of its start. `read_errors.rs` has
-/// the same fault at any moment of a running member.
+/// A fault in which only one of a process's first reads fails, usually during startup. `read_errors.rs` injects the
+/// same fault at random times into a running member.
 pub const ONE_READ_ERROR: &str = "one-read-error";
 const FIRST_READS: u64 = 16;
-/// One run may find damage, and leave the repair to the next one.
+/// Two restarts are allowed, because one run may detect corruption and leave the repair to the next.
 const MAX_RESTARTS: usize = 2;
-/// The reason for an exit has one of these.
+/// The exit message of a single member must contain one of these remedies.
 const REMEDIES: [&str; 6] = [
     "decklog rescue",
     "check the disk",
@@ -34,7 +35,7 @@ const REMEDIES: [&str; 6] = [
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// System calls fail or wait. `bad_disk.c` knows the fault by its name.
+    /// System calls fail or block. `bad_disk.c` injects the fault, selected by `Cell::fault_name`.
     Syscall,
     Damage(Damage),
     /// An operator stops the member, and puts old files back.
@@ -95,7 +96,8 @@ struct CellRun {
 }
 
 impl Cell {
-    /// Returns the outcome, or panics.
+    /// Runs the cell on a copy of the `prepared` cluster. Returns a description of the outcome, or panics if a check
+    /// fails.
     pub async fn run(self, prepared: &TestCluster, library: &Path) -> &'static str {
         let mut run = CellRun::start(self, prepared.copy(), library).await;
         let victim = run.victim;
@@ -130,7 +132,7 @@ impl Cell {
         }
     }
 
-    /// Begins a fault at a running member. Returns whether a file has changed.
+    /// Starts the fault on a running member. Returns whether a file has changed.
     fn start_fault(self, data: &Path, link: &Path) -> bool {
         if let Fault::Damage(damage) = self.fault {
             let (found, mut random) =
@@ -187,7 +189,8 @@ impl CellRun {
         run
     }
 
-    /// A client with all endpoints, whose watch and calls begin at the victim.
+    /// Connects a client with all endpoints, whose watch and calls go to the victim first. Returns `None` for a single
+    /// member.
     async fn connect_client(&mut self) -> Option<RoamingClient> {
         if self.cell.role == Role::Single {
             return None;
@@ -202,7 +205,7 @@ impl CellRun {
         contents::round(PREPARED_ROUNDS + self.rounds, Some(self.rounds))
     }
 
-    /// Returns whether a file has changed.
+    /// Injects the cell's fault along with a round of writes. Returns whether a file has changed.
     async fn inject(&mut self, older: &Path) -> bool {
         let (cell, victim, writes) = (self.cell, self.victim, self.next_round());
         let (data, link) = (self.cluster.data(victim), self.cluster.file("fault", victim));
@@ -217,7 +220,8 @@ impl CellRun {
         injection.await.expect("the fault begins")
     }
 
-    /// The victim may fail, but it must not give a wrong answer.
+    /// Writes through the victim and a healthy member, and reads from the victim. The victim may fail, but must not
+    /// return wrong data.
     async fn use_all_members(&mut self) {
         let writes = self.next_round();
         self.cluster.try_write(self.victim, writes).await;
@@ -244,7 +248,8 @@ impl CellRun {
         self.cluster.file("met", self.victim).exists()
     }
 
-    /// Whether the victim has ended. A single member must then have named a file and a remedy.
+    /// Checks whether the victim has exited. If it is a single member, its exit message must contain a cause and a
+    /// remedy.
     fn has_stopped(&mut self) -> bool {
         let Some(reason) = self.cluster.exit_reason(self.victim) else { return false };
         let has_cause = reason.contains("/data-") || reason.contains(" is damaged");
@@ -258,7 +263,8 @@ impl CellRun {
         self.cluster.start(self.victim);
     }
 
-    /// A start that has met the fault may also wait for its end.
+    /// Waits until the restarted victim serves, exits or hits the fault. After hitting it, startup may block until the
+    /// fault is cleared.
     async fn wait_for_start_with_fault(&mut self) {
         until("the start ends, or meets the fault", async || {
             let has_ended =
@@ -268,7 +274,7 @@ impl CellRun {
         .await;
     }
 
-    /// Starts the victim again when it ends, as a supervisor does. Returns whether it comes to serve writes and reads.
+    /// Restarts the victim when it exits, as a supervisor does. Returns whether it eventually serves writes and reads.
     async fn supervise(&mut self) -> bool {
         let (mut writes, mut restarts) = (self.next_round(), 0);
         until("the member accepts writes, or keeps stopping", async || {

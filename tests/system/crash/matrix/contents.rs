@@ -1,4 +1,4 @@
-//! The keys, leases and users of a cluster: a client that writes and reads them, and the answers that it may get.
+//! Writes and reads the keys, leases and users of a cluster, and tracks the states that a read may return.
 
 use std::collections::BTreeMap;
 
@@ -22,9 +22,9 @@ pub enum Item {
     Authentication,
 }
 
-/// Only keys have values that are not empty.
+/// The items of a cluster with their values. Items other than keys have empty values.
 pub type Contents = BTreeMap<Item, Bytes>;
-/// Without a value, the item is removed.
+/// An item and its new value, or `None` to remove the item.
 pub type Write = (Item, Option<Bytes>);
 
 /// A put of about `bytes`. Its value repeats the text.
@@ -32,8 +32,8 @@ pub fn put(key: &str, text: &str, bytes: usize) -> Write {
     (Item::Key(key.to_owned()), Some(text.repeat(bytes.div_ceil(text.len())).into()))
 }
 
-/// The writes of a round. They add items, and change those of the round `earlier`. All members must have restarted
-/// since that round, so that none of its repeated requests can arrive late.
+/// Returns the writes of round `number`, which add items and change those of round `earlier`. All members must have
+/// restarted since `earlier`, so that none of its retried requests can arrive late.
 pub fn round(number: i64, earlier: Option<i64>) -> Vec<Write> {
     let text = format!("<round {number}>");
     let mut writes = vec![
@@ -55,7 +55,7 @@ pub fn round(number: i64, earlier: Option<i64>) -> Vec<Write> {
     writes
 }
 
-/// The states that each item may have. A write without an answer leaves more than one.
+/// The states that each item may have. An unacknowledged write leaves more than one.
 #[derive(Clone, Default)]
 pub struct Expected(BTreeMap<Item, Vec<Option<Bytes>>>);
 
@@ -80,7 +80,7 @@ impl Expected {
     }
 }
 
-/// Sends a write. It may be repeated: the refusal of something that is done already counts as a success.
+/// Sends a write. Retries are safe, because an error that shows that the write was already applied counts as success.
 pub async fn send(channel: Channel, write: Write) -> Result<(), Status> {
     let (mut keys, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel.clone()));
     let mut users = AuthClient::new(channel);

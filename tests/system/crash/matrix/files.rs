@@ -13,7 +13,7 @@ use rand::seq::IndexedRandom;
 use crate::support::directories::live_database;
 
 const PAGE_BYTES: usize = 4096;
-/// Only reserves are longer in these tests.
+/// Corruption is placed within this prefix of a file. In these tests, only files that reserve space are longer.
 const MAX_SEARCHED_BYTES: u64 = 24 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +25,8 @@ pub enum Damage {
 }
 
 impl Damage {
-    /// Returns `false` if the file has nothing to damage, or if the member has just removed it.
+    /// Corrupts the file at `path`. Returns `false` if the file has nothing to corrupt, or if the member has just
+    /// removed it.
     pub fn apply(self, path: &Path, random: &mut StdRng) -> bool {
         let Ok(file) = File::options().read(true).write(true).open(path) else { return false };
         let mut bytes = Vec::new();
@@ -47,7 +48,7 @@ impl Damage {
     }
 }
 
-/// A random offset. It avoids padding, of which most files mainly consist.
+/// Picks a random offset in `bytes`, avoiding the padding that makes up most of many files.
 fn used_offset(bytes: &[u8], random: &mut StdRng) -> Option<usize> {
     const CHUNK_BYTES: usize = 512;
     let chunks = bytes.chunks(CHUNK_BYTES).enumerate();
@@ -79,7 +80,7 @@ fn matches(name: &str, pattern: &str) -> bool {
         .is_some_and(|rest| (0..=rest.len()).any(|skipped| matches(&rest[skipped..], end)))
 }
 
-/// Copies a file or a folder. Its zeros become holes, which saves most of the time.
+/// Copies a file or directory. The copy is sparse, which saves most of the time.
 pub fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").args(["-aT", "--sparse=always"]).args([from, to]).status();
     assert!(copied.expect("cp runs").success(), "cannot copy {}", from.display());
@@ -106,8 +107,8 @@ pub fn put_back(older: &Path, root: &Path, patterns: &[&str]) -> bool {
     true
 }
 
-/// Leaves about `room` bytes after the last record of a stopped member's log. The log takes a segment's size from its
-/// file. A short one fills up after a few writes, and a start reads it quickly.
+/// Truncates the last WAL segment of a stopped member, leaving about `free_bytes` after the last record. The WAL takes
+/// a segment's size from its file, so a short segment fills up after a few writes, and startup reads it quickly.
 pub fn shorten_segment(root: &Path, free_bytes: u64) {
     let path = matching(root, &["member/wal/*.wal"]).pop().expect("the log has a segment");
     let bytes = fs::read(&path).expect("the segment can be read");

@@ -10,7 +10,7 @@ use super::{block_on, contents, rescue, run_all};
 use crate::support::seeds::{cases, seed};
 
 const FLIPS: u64 = 8;
-/// After a refusal, the directory of one flip in this many is also rescued and restored.
+/// The fraction of refused startups, as one in this many, after which the directory is also rescued and restored.
 const RESCUE_EVERY: u64 = 8;
 /// The files, and their shares of the flips.
 const TARGETS: [(&str, u32); 6] = [

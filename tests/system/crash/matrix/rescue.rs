@@ -1,4 +1,5 @@
-//! `decklog rescue` on damaged directories. Each snapshot is restored, and compared with the acknowledged writes.
+//! Tests `decklog rescue` on corrupted data directories. Each rescued snapshot is restored, and compared with the
+//! acknowledged writes.
 
 use std::fs;
 use std::path::PathBuf;
@@ -45,7 +46,8 @@ pub async fn serves_or_suggests_rescue(cluster: &mut TestCluster) -> bool {
     panic!("the second start does not name the rescue");
 }
 
-/// Checks the promises of every rescue. Returns the report, and the restored contents.
+/// Runs a rescue and restores its snapshot. Checks that the data directory is unchanged, and that the report accounts
+/// for every difference. Returns the report and the restored contents.
 pub async fn checked_rescue(cluster: &TestCluster, flags: &[&str]) -> (Value, Contents) {
     let stamp = |path: PathBuf| (path.metadata().and_then(|found| found.modified()).ok(), path);
     let stamps = || files::matching(&cluster.data(0), &["*"]).into_iter().map(stamp).collect::<Vec<_>>();
@@ -90,7 +92,7 @@ fn key(name: &str) -> Item {
     Item::Key(name.to_owned())
 }
 
-/// Changes two bytes where a file first has this text. That is more than the log can repair.
+/// Corrupts two bytes at the first occurrence of `text` in a file, which is more than a rescue can repair from the WAL.
 fn damage(cluster: &TestCluster, pattern: &str, text: &str) {
     flip_bytes(cluster, pattern, text, 2);
 }
@@ -124,7 +126,8 @@ async fn with_two_versions(mut cluster: TestCluster) -> TestCluster {
 async fn the_wal_repairs_a_flipped_bit() {
     let mut cluster = TestCluster::prepared(1).await;
     cluster.start_all().await;
-    // Blocks of such small values have no outlines, so a lost one would put all older keys in doubt.
+    // Blocks of such small values have no summary (a copy of their keys), so losing one would make all older keys
+    // unproven.
     for number in 0..700 {
         cluster.write(0, vec![put(&format!("tiny {number}"), &format!("<tiny {number}>"), 20)]).await;
     }
@@ -139,7 +142,7 @@ async fn the_wal_repairs_a_flipped_bit() {
     assert!(report["whole"] == true && repairs == 3, "{report}");
 }
 
-/// Older rows name the places from which the values have moved.
+/// The rescue must find values even if the database rows point to their old locations.
 #[tokio::test]
 async fn moved_values_are_found() {
     let cluster = with_two_versions(TestCluster::prepared(1).await).await;
@@ -147,14 +150,15 @@ async fn moved_values_are_found() {
     fs::rename(&blocks, blocks.with_file_name("9")).expect("the file exists");
     assert_eq!(checked_rescue(&cluster, &[]).await.0["whole"], true);
 
-    // Without the outlines, nothing proves that all changes were found.
+    // Without the block summaries, nothing proves that all changes were found.
     remove(&cluster, "member/store/blocks-0/outlines-*");
     let (report, found) = checked_rescue(&cluster, &["--keep-unproven"]).await;
     cluster.expected.check(&found);
     assert!(names(&report, "unproven_keys").contains(&"after"), "{report}");
 }
 
-/// The cleaner moves large values into new blocks. Dead blocks that name their old places stay in the files.
+/// The cleaner moves large values into new blocks. Dead blocks that point to the old locations stay in the files, and
+/// must not hide the moved values.
 #[tokio::test]
 async fn dead_blocks_hide_no_moved_values() {
     let mut cluster = TestCluster::prepared(1).await;
@@ -210,7 +214,7 @@ async fn a_damaged_value_costs_at_most_its_key() {
     );
     assert!(rescue(&cluster, "saved.db", &[]).stdout_text().contains("Lost key: \"twice\""));
 
-    // Without its outline, the block may have changed any older key.
+    // Without its summary, the corrupt block may have changed any older key.
     remove(&cluster, "member/store/blocks-0/outlines-1");
     let (report, found) = checked_rescue(&cluster, &[]).await;
     assert!(names(&report, "unproven_keys").contains(&"twice") && found.contains_key(&key("after")));
@@ -237,7 +241,7 @@ async fn the_wal_is_applied_while_outcomes_are_certain() {
     cluster.kill(0);
     files::put_back(&older.data(0), &cluster.data(0), &["member/store/*"]);
 
-    // The store has this record already.
+    // Corrupting this WAL record is harmless, because the store already has its write.
     damage(&cluster, SEGMENTS, "<old>");
     assert_eq!(checked_rescue(&cluster, &[]).await.0["whole"], true);
     damage(&cluster, BLOCKS, "<new>");
@@ -286,7 +290,8 @@ async fn an_older_wal_does_not_replace_the_store() {
     cluster.expected.check(&found);
 }
 
-/// Prevents this bug: with older rows, all newer values counted as dead, and nothing was left to rescue.
+/// Regression test: with an outdated database, a defragmentation treated all newer values as dead, and left nothing to
+/// rescue.
 #[tokio::test]
 async fn an_offline_defrag_erases_nothing_that_older_rows_lack() {
     let (cluster, mut older) = (TestCluster::prepared(1).await, TestCluster::empty(1));

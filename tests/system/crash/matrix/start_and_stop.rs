@@ -1,4 +1,4 @@
-//! A single member whose disk fails during its start or its stop.
+//! Tests a single member whose disk fails during startup or shutdown.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -33,7 +33,8 @@ async fn a_failed_read_during_a_start_erases_nothing() {
     }
 }
 
-/// Stores of earlier releases have no sum that would reveal the rows that a failed read has cost.
+/// Stores of earlier releases have no row checksum to reveal the rows lost to a failed read, so startup must recover
+/// them twice and compare.
 #[tokio::test]
 async fn a_store_without_a_checksum_is_recovered_twice() {
     let mut prepared = TestCluster::empty(1);

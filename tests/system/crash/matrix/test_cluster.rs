@@ -1,4 +1,5 @@
-//! A cluster in one folder. Its URLs are Unix sockets with relative paths, so copies of it can run at the same time.
+//! Runs a cluster in one temporary directory. Its URLs are Unix sockets with relative paths, so copies of the cluster
+//! can run at the same time.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -19,11 +20,11 @@ use crate::cluster::members::channel;
 use crate::support::server::{Process, decklog_program};
 use crate::support::until::{until, wait_for};
 
-/// The rounds of writes in a prepared site.
+/// The number of rounds of writes in a prepared cluster.
 pub const PREPARED_ROUNDS: i64 = 8;
 /// After this time, a request is repeated, or its outcome counts as unknown.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Enough for the writes of a test, so that the log prepares no further segment.
+/// Enough space for the writes of a test, so that the WAL prepares no further segment.
 const SEGMENT_FREE_BYTES: u64 = 640 << 10;
 const PRINTED_LINES: usize = 25;
 const FLAGS: [&str; 6] = [
@@ -35,7 +36,8 @@ const FLAGS: [&str; 6] = [
     "--bcrypt-cost=4",
 ];
 
-/// The processes are dropped before their folder.
+/// A cluster and its expected contents. `processes` is declared first, so that they are killed before the directory is
+/// removed.
 pub struct TestCluster {
     processes: Vec<Option<Process>>,
     directory: TempDir,
@@ -53,7 +55,8 @@ impl TestCluster {
         Self { processes, directory, expected: Expected::default(), flags: Vec::new(), library: None }
     }
 
-    /// Stopped members with keys, leases and users. The first segment of each log is gone, so it cannot rebuild the store.
+    /// Creates stopped members with keys, leases and users. The first segment of each WAL is gone, so the WAL cannot
+    /// rebuild the store.
     pub async fn prepared(size: usize) -> Self {
         let mut cluster = Self::empty(size);
         cluster.start_all().await;
@@ -100,7 +103,7 @@ impl TestCluster {
         self.directory().join(format!("{kind}-{member}"))
     }
 
-    /// The output of all starts of a member.
+    /// Returns a member's log output across all its restarts.
     pub fn log(&self, member: usize) -> String {
         fs::read_to_string(self.file("log", member)).unwrap_or_default()
     }
@@ -109,7 +112,7 @@ impl TestCluster {
         channel(&format!("unix://{}:1", self.file("client", member).display()))
     }
 
-    /// The flags that a start shares with a restore.
+    /// Returns the flags that both the server and `snapshot restore` need for a member.
     pub fn member_flags(&self, member: usize) -> [String; 4] {
         let all: Vec<_> = self.members().map(|member| format!("m-{member}=unix://peer-{member}:2")).collect();
         [
@@ -216,7 +219,7 @@ impl TestCluster {
         .await;
     }
 
-    /// No writes may follow.
+    /// Adds the root user and enables authentication. No writes may follow, because they carry no token.
     pub async fn enable_authentication(&mut self) {
         for item in [Item::User("root".to_owned()), Item::Authentication] {
             self.write(0, vec![(item, Some(Bytes::new()))]).await;
@@ -236,12 +239,12 @@ impl TestCluster {
         outcome.await.unwrap_or_else(|| panic!("member {member} neither serves nor stops"))
     }
 
-    /// Returns whether the member answers now. Panics at a wrong answer.
+    /// Reads a member's contents once. Returns whether it responded, and panics if the contents are wrong.
     pub async fn try_check(&self, member: usize) -> bool {
         self.try_read(member).await.inspect(|found| self.expected.check(found)).is_some()
     }
 
-    /// Like `read`, and panics at a wrong answer.
+    /// Waits until a member serves, and panics if its contents are wrong. Returns the exit message if it exits instead.
     pub async fn check(&mut self, member: usize) -> Result<(), String> {
         let found = self.read(member).await?;
         self.expected.check(&found);

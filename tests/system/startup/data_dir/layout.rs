@@ -1,4 +1,4 @@
-//! The folder `member/`, which runbooks and installers know from etcd, and directories without it.
+//! Tests the `member/` subdirectory, which runbooks and installers expect from etcd, and data directories without it.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -24,7 +24,7 @@ pub async fn put_once(launch: &Launch) -> i64 {
     response.into_inner().header.expect("a header").revision
 }
 
-/// Gives a directory the layout of the first releases, which have no `member/`.
+/// Converts a data directory to the layout of the first releases, which have no `member/`.
 pub fn flatten(data: &Path) {
     let member = data.join("member");
     fs::remove_dir_all(member.join("snap")).expect("the folder exists");
@@ -53,7 +53,8 @@ async fn moving_the_member_directory_away_resets_the_member() {
     assert_eq!(put_once(&launch).await, 4);
 }
 
-/// The disk of the data directory may only be missing. The log then has the only copy of the last writes.
+/// The data directory may be empty only because its disk is not mounted. The WAL then has the only copy of the last
+/// writes, and must be left untouched.
 #[tokio::test]
 async fn wal_without_its_member_is_refused() {
     let launch = Launch::new(decklog_program(), &["--wal-dir=log-disk"]);
@@ -71,7 +72,8 @@ async fn wal_without_its_member_is_refused() {
     assert_eq!(put_once(&launch).await, 2);
 }
 
-/// After a crash, only the log has the last writes. No flag may start the member without it.
+/// After a crash, only the WAL has the last writes. No flag may start the member with a new `--wal-dir` while the WAL
+/// is still in the old location.
 #[tokio::test]
 async fn wal_dir_is_refused_until_the_wal_is_moved() {
     let mut launch = Launch::new(decklog_program(), &[]);
@@ -126,7 +128,7 @@ async fn directory_without_member_keeps_its_layout() {
     assert_eq!(put_once(&launch).await, 3);
     assert!(!data.join("member").exists(), "the release that made the directory would refuse it");
     assert!(launch.inspect().contains("revision 3"));
-    // Prevents this bug: this log counted as data of etcd.
+    // Regression test: a Decklog WAL in `member/wal` was mistaken for etcd's data.
     fs::create_dir(data.join("member")).expect("the folder is created");
     fs::rename(data.join("wal"), data.join("member/wal")).expect("the log can be moved");
     launch.more_flags.push("--wal-dir=data/member/wal".to_owned());
@@ -167,7 +169,7 @@ fn leftover_member_files_are_refused() {
     }
 }
 
-/// Otherwise it would serve an empty store in the place of the data.
+/// If etcd started on a Decklog data directory, it would serve an empty store instead of the data.
 #[tokio::test]
 async fn etcd_does_not_start_on_the_directory() {
     let Some(etcd) = peer_or_skip("etcd_does_not_start_on_the_directory", "etcd") else { return };
@@ -182,7 +184,8 @@ async fn etcd_does_not_start_on_the_directory() {
     }
 }
 
-/// The first release with `member/` wrote this directory. It restored a snapshot with `--bump-revision`, and put a key.
+/// The archive holds a data directory from the first release with `member/`. That release restored a snapshot with
+/// `--bump-revision`, and then put a key.
 #[tokio::test]
 async fn archived_directory_opens_with_all_its_data() {
     let launch = Launch::new(decklog_program(), &[]);
@@ -193,6 +196,6 @@ async fn archived_directory_opens_with_all_its_data() {
     let response =
         MaintenanceClient::new(server.channel.clone()).hash_kv(HashKvRequest { revision: 0 }).await;
     let response = response.expect("a hash").into_inner();
-    // The values of etcd after the same steps.
+    // etcd reports these values after the same restore and put.
     assert_eq!((response.hash_revision, response.compact_revision, response.hash), (103, 102, 1_785_257_899));
 }

@@ -1,5 +1,5 @@
-//! Where a member is found or created without an absolute `--data-dir`, and the warning when a new cluster begins next
-//! to older data.
+//! Tests where a member is found or created without an absolute `--data-dir`, and the warning when a new cluster is
+//! bootstrapped next to older data.
 
 use std::fs;
 use std::os::unix::process::CommandExt;
@@ -18,7 +18,8 @@ use crate::support::until::until;
 const NEW_CLUSTER: &str = "beginning a new, empty cluster";
 const NEARBY: &str = "although there is data nearby";
 
-/// The working directories of an image and of its earlier versions.
+/// Simulates a container image whose working directory (`current`) differs from that of its earlier versions
+/// (`former`).
 struct Image {
     launch: Launch,
     current: PathBuf,
@@ -38,7 +39,8 @@ impl Image {
         command
     }
 
-    /// Starts the server under this name, and stops it. Returns whether it began a new cluster.
+    /// Starts the server with `name` as its executable name, and stops it. Returns whether it bootstrapped a new
+    /// cluster.
     fn bootstraps(&self, name: &str, working_directory: &Path, more: &[&str]) -> bool {
         let running = CapturedProcess::spawn(
             self.command(name, working_directory).args(flags(&self.launch)).args(more),
@@ -70,7 +72,7 @@ fn running_as_etcd_uses_etcds_default_directory() {
         (vec!["two.etcd".to_owned()], 0)
     );
 
-    // A member of a release stays in use, also next to an empty volume with etcd's name.
+    // An existing member in `two.decklog` stays in use, even next to an empty volume with etcd's default name.
     let image = Image::new();
     assert!(image.bootstraps("decklog", &image.current, &[]));
     let volume = create_subdir(&image.current, "two.etcd");
@@ -97,7 +99,7 @@ fn empty_volumes_of_earlier_images_are_used() {
         assert!(image.bootstraps("etcd", &image.current, &[]));
         assert_eq!((list_names(&volume), list_names(&image.current).len()), (vec!["member".to_owned()], 0));
     }
-    // A member in the present working directory wins.
+    // A member in the current working directory takes precedence over an empty volume in the former one.
     let image = Image::new();
     image.bootstraps("etcd", &image.current, &[]);
     let volume = create_subdir(&image.former, "two.etcd");
@@ -127,7 +129,7 @@ async fn restores_use_the_directory_of_the_server() {
     }
 }
 
-/// Starts a new member, and returns the field `found` of its warning.
+/// Starts a new member, and returns the `found` field of its warning about nearby data.
 async fn nearby_data_warning(launch: &Launch) -> String {
     let mut server = Server::launch(launch.clone()).await;
     assert!(server.wait_for_log(NEARBY).await);

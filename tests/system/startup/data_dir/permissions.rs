@@ -1,4 +1,5 @@
-//! Modes of the data files, and hosts that grant little: closed folders, and file systems without a size.
+//! Tests the modes of data files, and restrictive hosts: parent directories that cannot be listed, and file systems
+//! that report no size.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -27,7 +28,7 @@ fn files_below(dir: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
 }
 
-/// The log has passwords' hashes and tokens. Its directory may exist already, open to all.
+/// The WAL contains password hashes and tokens, and its directory may already exist and be world-readable.
 #[tokio::test]
 async fn only_the_owner_can_read_data_files() {
     let launch = Launch::new(decklog_program(), &["--wal-dir=log-disk"]);
@@ -44,7 +45,7 @@ async fn only_the_owner_can_read_data_files() {
     put_once(&launch).await;
     assert!(files().len() > 8, "{:?}", files());
     assert_eq!(exposed_files(), Vec::<PathBuf>::new());
-    // A directory of the first releases. Files of other programs keep their mode.
+    // Repeat with the layout of the first releases. Files that do not belong to Decklog must keep their mode.
     flatten(&data);
     fs::write(data.join("member_id"), "").expect("the file is written");
     files().iter().for_each(|file| set_mode(file, 0o644));
@@ -57,7 +58,7 @@ fn parent_directory_need_not_be_listable() {
     let launch = Launch::new(decklog_program(), &["--data-dir=closed/data", "--wal-dir=closed/log"]);
     let (dir, closed) = (launch.folder.path(), launch.folder.path().join("closed"));
     let is_root = dir.metadata().expect("the folder exists").uid() == 0;
-    // A copy that every user may run.
+    // Copy the binary to a path from which any user can run it.
     copy_executable(decklog_program(), &dir.join("decklog"));
     set_mode(dir, 0o755);
     for name in ["data", "log"] {

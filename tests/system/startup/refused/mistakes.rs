@@ -6,13 +6,13 @@ pub struct Mistake {
     pub refusal: Refusal,
 }
 
-/// The errors of both programs.
+/// The error messages that etcd and Decklog print for a mistake.
 pub enum Refusal {
-    /// Both have this text.
+    /// etcd and Decklog print this same message.
     Same(&'static str),
-    /// First etcd's text, then ours, which adds the remedy and writes flags with two dashes.
+    /// etcd's message, followed by Decklog's, which adds the remedy and writes flags with two dashes.
     Extended(&'static str, &'static str),
-    /// Decklog refuses this on purpose. etcd starts, or fails later.
+    /// Decklog deliberately refuses the configuration with this message. etcd starts, or fails later.
     OnlyDecklog(&'static str),
 }
 use Refusal::{Extended, OnlyDecklog, Same};
@@ -400,7 +400,7 @@ pub const INCONSISTENT_FLAGS: &[Mistake] = &[
             "invalid value \"8G\" for ETCD_QUOTA_BACKEND_BYTES: it must be a whole number of bytes; 8G is 8000000000",
         ),
     ),
-    // `docker --env-file` passes quotes on like this.
+    // `docker --env-file` keeps quotes as part of the value.
     variables(
         &[("ETCD_INITIAL_CLUSTER_STATE", "\"new\"")],
         &[],
@@ -417,7 +417,7 @@ pub const INCONSISTENT_FLAGS: &[Mistake] = &[
              address does not have the form \"host:port\"; the value includes surrounding quotes",
         ),
     ),
-    // systemd passes comments on like this.
+    // systemd keeps a trailing comment as part of the value.
     variables(
         &[("ETCD_HEARTBEAT_INTERVAL", "100 # ms")],
         &[],
@@ -427,7 +427,7 @@ pub const INCONSISTENT_FLAGS: &[Mistake] = &[
              value includes a comment",
         ),
     ),
-    // Kubernetes passes unresolved variables on like this.
+    // Kubernetes leaves an unresolved `$(VARIABLE)` in the value.
     variables(
         &[("ETCD_ADVERTISE_CLIENT_URLS", "http://$(POD_IP):2379")],
         &[],

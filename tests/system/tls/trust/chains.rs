@@ -1,4 +1,5 @@
-//! Generates chains: each change at each place, pairs that act together, and random mixtures.
+//! Generates certificate chains. A *change* is one deviation from an ordinary certificate. The chains cover each change
+//! at each depth, pairs of changes that interact, and random combinations.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,17 +19,19 @@ use super::issue::{Contents, Digest, Key, KeyType, SEQUENCE, TRUE, UTF8, der};
 pub struct Link {
     pub contents: Contents,
     pub key_type: KeyType,
-    /// The certificate below it, or the handshake, is signed by a stranger.
+    /// Whether the next lower certificate, or the handshake for a leaf, is signed with an unrelated key instead of this
+    /// certificate's key.
     pub signs_with_other_key: bool,
-    /// It is in the CA file.
+    /// Whether the certificate is in the CA file.
     pub is_trusted: bool,
-    /// It is in the handshake. The leaf always is.
+    /// Whether the certificate is sent in the handshake. The leaf is always sent.
     pub is_sent: bool,
-    /// The years of other certificates for the same name and key. They come first.
+    /// The validity years of additional certificates with the same name and key, which precede this certificate.
     pub copies: Vec<(u8, u8)>,
 }
 
-/// The length of a chain, and its changes. The leaf has place 0; the last certificate signs itself and is trusted.
+/// The length of a chain, and its changes by depth. The leaf has depth 0. The last certificate is self-signed, and
+/// trusted by default.
 pub struct Plan {
     length: usize,
     changes: Vec<(usize, Change)>,
@@ -40,14 +43,15 @@ pub struct Chain {
     pub trusted: Vec<CertificateDer<'static>>,
 }
 
-/// All chains. The first three have no change.
+/// Generates all chains. The first three are ordinary chains without changes.
 pub fn generate(random: &mut StdRng, random_chains: usize) -> Vec<Chain> {
     let mut plans: Vec<_> = (1..=3).map(|length| Plan { length, changes: Vec::new() }).collect();
     for (length, depth) in [(1, 0), (2, 0), (2, 1), (3, 1), (3, 2)] {
         let all = GENERAL.iter().chain(MALFORMED);
         plans.extend(all.map(|change| Plan { length, changes: vec![(depth, *change)] }));
     }
-    // A constraint at either CA, and a name at either certificate below it.
+    // Combine a name constraint on a CA with a name on a certificate below it. Each tuple is (chain length, depth of
+    // the constraint, depth of the name).
     let layouts = [(2, 1, 0), (3, 1, 0), (3, 2, 0), (3, 2, 1)];
     for (limit, name) in
         CONSTRAINT_CHANGES.iter().flat_map(|limit| NAME_CHANGES.iter().map(move |name| (limit, name)))
@@ -68,7 +72,7 @@ pub fn generate(random: &mut StdRng, random_chains: usize) -> Vec<Chain> {
         Plan::of(2, &[(0, "SHA-512"), (1, "P-521")]),
         Plan::of(2, &[(0, "version 1"), (1, "version 1")]),
     ]);
-    // Millions of paths, and none to a trusted CA.
+    // This chain has millions of possible certification paths, none of which leads to a trusted CA.
     let mut maze: Vec<_> = (1..=12).map(|depth| (depth, "after valid copies")).collect();
     maze.push((13, "not trusted"));
     plans.push(Plan::of(14, &maze));
@@ -131,7 +135,7 @@ impl Plan {
         link
     }
 
-    /// The number makes the names unique, so that one CA file serves all chains.
+    /// Issues the chain's certificates. `number` makes their names unique, so that one CA file serves all chains.
     fn issue(self, number: usize) -> Chain {
         let (mut sent, mut trusted, mut above) = (Vec::new(), Vec::new(), None);
         for depth in (0..self.length).rev() {

@@ -15,7 +15,7 @@ const PRIVATE: &str = "1.2.3.4";
 const SERVER: &str = "1.3.6.1.5.5.7.3.1";
 const CLIENT: &str = "1.3.6.1.5.5.7.3.2";
 
-// The tags of the kinds of names.
+// The ASN.1 tags of the `GeneralName` variants.
 const MAIL: u8 = 0x81;
 const DNS: u8 = 0x82;
 const DIRECTORY: u8 = 0xa4;
@@ -77,7 +77,7 @@ pub const GENERAL: &[Change] = &[
     ("after valid copies", |link| link.copies.extend([(21, 49), (22, 49), (23, 49)])),
 ];
 
-/// etcd does not start with such a certificate in its CA file.
+/// Changes that make a certificate malformed. etcd does not start with such a certificate in its CA file.
 pub const MALFORMED: &[Change] = &[
     ("version 4", |link| link.contents.version = 4),
     ("underscore in PrintableString", |link| link.contents.name = (19, "a_b")),
@@ -109,7 +109,7 @@ pub const CONSTRAINT_CHANGES: &[Change] = &[
     ("permits a directory", |link| constrain(link, PERMITTED, DIRECTORY, &link.contents.subject("other"))),
 ];
 
-/// A second name, for the certificate below such a CA.
+/// Additional alternative names, for a certificate below a CA with name constraints.
 pub const NAME_CHANGES: &[Change] = &[
     ("a.example", |link| name(link, DNS, b"a.example")),
     ("X.A.example", |link| name(link, DNS, b"X.A.example")),

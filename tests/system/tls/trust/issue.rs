@@ -1,4 +1,4 @@
-//! Writes certificates byte by byte. rcgen makes only good ones of version 3.
+//! Encodes certificates byte by byte, because rcgen only creates well-formed X.509 version 3 certificates.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -50,12 +50,12 @@ pub enum Key {
 pub struct Contents {
     pub version: u8,
     pub serial: u8,
-    /// The ASN.1 type of the Common Name, and its beginning.
+    /// The ASN.1 string type of the Common Name, and the name's prefix.
     pub name: (u8, &'static str),
     pub years: (u8, u8),
-    /// Identifier, whether it is critical, and value.
+    /// Each extension's OID, critical flag and value.
     pub extensions: Vec<(&'static str, bool, Vec<u8>)>,
-    /// For the signature on this certificate.
+    /// The digest used for the issuer's signature on this certificate.
     pub digest: Digest,
 }
 
@@ -169,13 +169,13 @@ impl Signer for Key {
 }
 
 impl Contents {
-    /// A name in DER. The label makes it unique.
+    /// Returns the DER-encoded subject name, with `label` appended to make it unique.
     pub fn subject(&self, label: &str) -> Vec<u8> {
         let text = der(self.name.0, &[self.name.1.as_bytes(), label.as_bytes()]);
         der(SEQUENCE, &[&der(0x31, &[&der(SEQUENCE, &[&oid("2.5.4.3"), &text])])])
     }
 
-    /// Subject and issuer each have a name and a key.
+    /// Encodes and signs the certificate. `subject` and `issuer` are each a DER-encoded name and a key.
     pub fn issue(&self, subject: (&[u8], &Key), issuer: (&[u8], &Key)) -> CertificateDer<'static> {
         let (algorithm, digest) = issuer.1.method(self.digest);
         let algorithm = der(SEQUENCE, &[&algorithm]);
@@ -200,7 +200,7 @@ impl Contents {
     }
 }
 
-/// A value in DER, of less than 64 KiB.
+/// Encodes `parts` as one DER value with the given tag. The contents must be smaller than 64 KiB.
 pub fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let contents = parts.concat();
     let header = match u16::try_from(contents.len()).expect("a short value").to_be_bytes() {

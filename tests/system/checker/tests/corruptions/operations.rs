@@ -26,7 +26,7 @@ pub const ALL: &[(&str, Corruption)] = &[
     ("a key attached to a revoked lease", put_with_revoked_lease),
 ];
 
-/// The acknowledged operations that fit.
+/// Returns the indexes of the acknowledged operations that satisfy `wanted`.
 fn acknowledged(run: &Run, wanted: impl Fn(&Operation, i64, &Response) -> bool) -> Vec<usize> {
     let operations = run.history.operations.iter().enumerate();
     let candidates = operations.filter(|(_, operation)| match &operation.outcome {
@@ -96,7 +96,7 @@ fn mark_write_as_failed(run: &mut Run, random: &mut SmallRng) -> bool {
     true
 }
 
-/// The read answers from a revision that was replaced before the read began.
+/// Makes a linearizable read return a revision that was superseded before the read started.
 fn make_read_stale(run: &mut Run, random: &mut SmallRng) -> bool {
     let mut candidates = Vec::new();
     for (index, key) in reads(run) {
@@ -131,7 +131,7 @@ fn read_before_write(run: &mut Run, random: &mut SmallRng) -> bool {
     true
 }
 
-/// The header is new, but the pair is old.
+/// Makes a read return the previous version of its key, but keeps the revision in its header.
 fn lose_update(run: &mut Run, random: &mut SmallRng) -> bool {
     let mut candidates = Vec::new();
     for (index, key) in reads(run) {
@@ -156,13 +156,13 @@ fn reuse_revision(run: &mut Run, random: &mut SmallRng) -> bool {
     one != other
 }
 
-/// From one revision on, all headers are one revision ahead.
+/// Adds 1 to the revision in all response headers from a random revision on.
 fn skip_revision(run: &mut Run, random: &mut SmallRng) -> bool {
     let last = i64::try_from(run.changes.len()).expect("there are few revisions") + 1;
     let from = random.random_range(2..=last);
     run.history.watchers.clear();
     let later = acknowledged(run, |_, revision, _| revision >= from);
-    // Otherwise an unknown write could explain the gap.
+    // Mark all operations of unknown outcome as failed, because one of them could explain the skipped revision.
     run.history.operations.iter_mut().for_each(|operation| {
         if operation.outcome == Outcome::Unknown {
             operation.outcome = Outcome::Failed;
@@ -211,8 +211,9 @@ fn change_previous_pair(run: &mut Run, random: &mut SmallRng) -> bool {
     true
 }
 
-/// Chooses only deletions that found a key. The header of any other deletion names the revision of another write. If
-/// this write is unknown, the changed deletion may have made the revision.
+/// Increments the count in the response to a deletion that found a key. Other deletions are unsuitable: their header
+/// has the revision of another write, and if that write's outcome is unknown, the altered deletion could explain the
+/// revision.
 fn change_deletion_count(run: &mut Run, random: &mut SmallRng) -> bool {
     let candidates = acknowledged(
         run,
@@ -263,7 +264,7 @@ fn read_compacted_revision(run: &mut Run, random: &mut SmallRng) -> bool {
     true
 }
 
-/// After all other operations, a key disappears long before its lease ends, and without a deletion.
+/// Appends operations in which a leased key disappears without a deletion, before the TTL of its lease has passed.
 fn end_lease_early(run: &mut Run, random: &mut SmallRng) -> bool {
     let now_ns = run.history.operations.iter().map(|operation| operation.end_ns).max().unwrap_or(0);
     let now_ns = now_ns.max(run.changes.last().map_or(0, |(made_ns, _)| *made_ns)) + 1_000_000_000;
@@ -298,7 +299,7 @@ fn end_lease_early(run: &mut Run, random: &mut SmallRng) -> bool {
         lease: 0,
     };
     let outcome = Outcome::Ok { revision: newest + 3, response: range(Some(other)) };
-    // At any time before the end of the promise.
+    // The read starts at a random time within the TTL of the lease.
     let start_ns = now_ns + random.random_range(10..999_000_000_000);
     let (request, end_ns) = (Request::Range(request), start_ns + 1);
     run.history.operations.push(Operation { client: 90, member: 0, start_ns, end_ns, request, outcome });

@@ -1,4 +1,4 @@
-//! Corrupted watches. The first watcher has seen everything.
+//! Corruptions of watch responses. They alter the first watcher, which receives every event.
 
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -35,7 +35,7 @@ fn responses(run: &mut Run) -> &mut Vec<WatchResponse> {
     &mut run.history.watchers[0].sessions[0].responses
 }
 
-/// The fitting events of the first watcher, by the indexes of response and event.
+/// Returns the response index and event index of each of the first watcher's events that satisfies `fits`.
 fn find_events(run: &mut Run, fits: impl Fn(&[Event], usize) -> bool) -> Vec<(usize, usize)> {
     let mut found = Vec::new();
     for (index, response) in responses(run).iter().enumerate() {
@@ -67,7 +67,7 @@ fn remove_event(run: &mut Run, random: &mut SmallRng) -> bool {
     true
 }
 
-/// The bookmark at the end covers the missing events.
+/// Removes a response with events. The session's final progress notification still claims that they were delivered.
 fn remove_response(run: &mut Run, random: &mut SmallRng) -> bool {
     let Some((index, _)) = choose(&find_events(run, |_, _| true), random) else { return false };
     responses(run).remove(index);

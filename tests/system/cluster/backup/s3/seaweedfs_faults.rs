@@ -1,4 +1,4 @@
-//! S3 on a bad day. A proxy in front of SeaweedFS refuses or holds requests, as other stores do.
+//! Tests with S3 faults. A proxy in front of SeaweedFS rejects or stalls requests, as other object stores do.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,7 +21,7 @@ use crate::support::captured::CapturedProcess;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
-/// Amazon's answer to a put without a checksum.
+/// Amazon S3's response to a PUT without a checksum, in a bucket with Object Lock.
 const OBJECT_LOCK: &str = "<Error><Code>InvalidRequest</Code><Message>Content-MD5 OR x-amz-checksum- HTTP header is \
                            required for Put Object requests with Object Lock parameters</Message></Error>";
 
@@ -40,7 +40,7 @@ struct Proxy {
 }
 
 impl Proxy {
-    /// Returns a new backup that is reached through the proxy.
+    /// Starts a proxy in front of `s3`. Returns the proxy and a new backup that is reached through it.
     async fn start(s3: &S3) -> (Arc<Self>, Backup) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let backup = backup_at(&format!("http://{}", listener.local_addr().expect("an address")));
@@ -61,7 +61,7 @@ impl Proxy {
         (proxy, backup)
     }
 
-    /// Also resets the counts.
+    /// Replaces the rule that chooses a fault for each request, and resets the counters.
     fn set_rule(&self, rule: impl FnMut(&Request<Incoming>) -> Option<Fault> + Send + 'static) {
         *self.rule.lock() = Box::new(rule);
         for count in [&self.connections, &self.requests, &self.faults] {
@@ -95,7 +95,7 @@ impl Proxy {
     }
 }
 
-/// Returns a backup with one key, whose server has stopped.
+/// Returns a proxy and a backup behind it that holds one key. The server that wrote the backup has stopped.
 async fn filled(s3: &S3) -> (Arc<Proxy>, Backup) {
     let (proxy, backup) = Proxy::start(s3).await;
     let server = backup.serve(&[]).await;
@@ -158,7 +158,7 @@ async fn check_archived_timeline(s3: &S3) {
     backup.restore_member(&launch, &[]).await.succeeds_with(&["Restored "]);
     archive("/timeline-1/");
     assert!(Server::launch(launch.clone()).await.wait_for_log("wrote a full backup").await);
-    // A run without the backup leaves a gap.
+    // Running the member without `--backup-to` leaves a gap in the backup.
     let server = Server::launch(Launch { more_flags: Vec::new(), ..launch.clone() }).await;
     put(&server, "key", "later").await;
     server.stop().await;
@@ -177,7 +177,8 @@ async fn check_archived_timeline(s3: &S3) {
     );
 }
 
-/// The refusals outlast the retries of the library.
+/// The proxy rejects the manifest more often than the S3 client library retries. The member must still finish the same
+/// full backup.
 async fn check_refused_manifest(s3: &S3) {
     let (proxy, backup) = Proxy::start(s3).await;
     let (mut refusals, manifests) = (0..6, Arc::new(Mutex::new(BTreeSet::new())));
@@ -204,7 +205,7 @@ async fn check_object_lock(s3: &S3) {
     assert_eq!(proxy.faults.load(SeqCst), 1);
 }
 
-/// This store also refuses the checksums that Object Lock demands.
+/// Simulates an object store without bulk deletion, which also rejects the checksums that Object Lock requires.
 async fn check_single_removals(s3: &S3) {
     let (proxy, backup) = Proxy::start(s3).await;
     proxy.set_rule(|request| {
@@ -238,7 +239,8 @@ async fn check_missing_conditions(s3: &S3) {
     assert!(server.wait_for_log("that supports PUT with If-None-Match").await, "{}", server.launch.log());
 }
 
-/// Before a restarted member writes, it checks the newest segment, as followers do all the time.
+/// Checks that a restarted member downloads the newest segment only once. It checks that segment before writing, as
+/// followers do continually.
 async fn check_single_download(s3: &S3) {
     let (proxy, backup) = Proxy::start(s3).await;
     let server = backup.serve(&[]).await;
@@ -259,7 +261,8 @@ async fn check_single_download(s3: &S3) {
 async fn check_outage(s3: &S3) {
     let (proxy, backup) = filled(s3).await;
     let slow_down = || Fault::Respond(503, "<Error><Code>SlowDown</Code></Error>");
-    // A store that has never answered may have a wrong address, so the command does not wait.
+    // An object store that has never responded successfully may have a wrong address, so the command fails without
+    // waiting.
     proxy.set_rule(move |_| Some(slow_down()));
     backup.restore(&["--dry-run"]).await.fails_with(&["SlowDown"]);
     let mut refusals = 0..10;
@@ -267,7 +270,7 @@ async fn check_outage(s3: &S3) {
         (request.uri().path().ends_with("/manifest") && refusals.next().is_some()).then(slow_down)
     });
     backup.restore(&["--dry-run"]).await.succeeds_with(&["SlowDown", "retrying", "keys: 1"]);
-    // This refusal concerns the caller, so the object must not count as lost.
+    // This error concerns the client rather than the object, so the object must not count as lost.
     let mut refusal = Some(Fault::Respond(403, "<Error><Code>RequestTimeTooSkewed</Code></Error>"));
     proxy.set_rule(move |request| refusal.take_if(|_| request.uri().path().contains("/log/")));
     backup.restore(&["--dry-run"]).await.succeeds_with(&["RequestTimeTooSkewed", "retrying", "keys: 1"]);
@@ -281,7 +284,7 @@ async fn check_connections(s3: &S3) {
     assert!(2 * connections < requests, "{connections} connections for {requests} requests");
 }
 
-/// Each command is held as soon as it has begun to write.
+/// Stalls each command as soon as it has created a file, sends SIGTERM, and checks that no file remains.
 async fn check_signals(s3: &S3) {
     let (proxy, backup) = filled(s3).await;
     let to_snapshot = vec!["restore", "--from", &backup.url, "--to-snapshot=a.db"];
