@@ -27,7 +27,7 @@ const MIN_PLAUSIBLE_DURATION: Duration = Duration::from_millis(1);
 const DISCOVERY_BLOCK: &str = "discovery-config";
 
 /// # Errors
-/// `Unreadable`, `Text`, and the errors of `Values::set` and `Values::settle`.
+/// `Unreadable`, `Text`, and the errors of `Values::set` and `Values::normalize`.
 pub fn read(path: &str, mut others_given: Values) -> Result<Values, Error> {
     let text = decode(std::fs::read(path).map_err(Error::Unreadable)?)?;
     let entries =

@@ -19,11 +19,11 @@
 //! | row | key | value after the checksum |
 //! | --- | --- | --- |
 //! | block | `b`, its first revision: main i64, sub u32 | count u32, changes, as in `blocks/block.rs` |
-//! | block in a file | the same | 0 u32, its extent, and that of its outline if it has one |
-//! | outline of a large pair | `o`, its extent | as in `blocks/pair_summary.rs` |
+//! | block in a file | `b`, its first revision | 0 u32, its extent, and that of its summary if it has one |
+//! | summary of a large pair | `o`, its extent | as in `blocks/pair_summary.rs` |
 //! | table | `t`, table u8, key | as in `store/tables.rs` |
 //! | applied entry | `a` | index, term, bytes in use: u64, big endian |
-//! | sum of the other rows | `as` | u64, big endian, as in `engine/row_checksum.rs` |
+//! | checksum of the other rows | `as` | u64, big endian, as in `engine/row_checksum.rs` |
 //!
 //! An extent is file, start and length, each u32 and little endian.
 

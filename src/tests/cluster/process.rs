@@ -143,7 +143,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Recovers a member from its disks. The caller must then start the consensus loop with `Loop::start_by_hand`.
+    /// Recovers a member from its disks. The caller must then start the consensus loop with `Loop::start_manually`.
     /// `seed` should differ for each startup, because it seeds raft and varies the options.
     pub fn start(
         id: MemberId,

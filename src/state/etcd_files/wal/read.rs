@@ -73,7 +73,7 @@ impl EtcdWal {
     /// Reads and verifies all WAL segments in `dir`.
     ///
     /// # Errors
-    /// `NoLog`, `Damaged`, `File`.
+    /// `NoWal`, `Damaged`, `File`.
     pub fn read(dir: &Path) -> Result<Self, DirectoryError> {
         let damaged = |detail: String| DirectoryError::damaged(dir, detail);
         let (paths, mut scan, mut segments) = (list_segments(dir)?, Scan::default(), Vec::new());
