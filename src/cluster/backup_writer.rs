@@ -76,6 +76,13 @@ pub(crate) enum Error {
     Unreadable(backup::Error),
 }
 
+/// Identifies a change log segment, which need not exist yet.
+#[derive(Clone, Copy, PartialEq)]
+struct SegmentId {
+    timeline: u64,
+    number: u64,
+}
+
 /// The settings and server components that the backup writer needs.
 pub(crate) struct BackupWriterParts {
     pub archive: Archive,
@@ -105,7 +112,8 @@ impl BackupWriter {
     /// A thread cannot start.
     pub fn start(parts: BackupWriterParts, unsaved: UnsavedFile) -> io::Result<Self> {
         let mut writer = SegmentWriter::new(parts);
-        let (recorder, monitor) = (writer.recorder().clone(), writer.monitor().clone());
+        let recorder = writer.recorder().clone();
+        let monitor = writer.monitor().clone();
         unsaved.load_into(&recorder.buffer);
         let sampled = monitor.clone();
         // Metrics and leader contact have their own threads, because an unresponsive target can block the writer thread

@@ -17,7 +17,7 @@ use crate::storage::{StoredChange, TableWrite};
 
 /// Entries are buffered in chunks of about this size. A full buffer drops whole chunks.
 const CHUNK_BYTES: usize = 128 << 10;
-/// Larger entries would not fit in a segment. They are dropped, which leaves a gap in the backup.
+/// An entry above this size would not fit in a segment. It is dropped, which leaves a gap in the backup.
 const MAX_ENTRY_BYTES: usize = MAX_OBJECT_BYTES / 8 * 7;
 /// The buffer tracks at most this many ranges of entries with unreliable timestamps. Beyond that, the oldest ranges are
 /// merged.
@@ -91,14 +91,14 @@ impl EntryBuffer {
     /// can be trusted for a given entry.
     pub fn push(&self, effects: &AppliedEffects, time: i64, is_reliable: impl Fn(LogPosition) -> bool) {
         let mut state = self.state.lock();
-        let (mut changes, mut first_row) = (effects.changes.as_slice(), 0);
+        let mut changes = effects.changes.as_slice();
+        let mut first_row = 0;
         for entry in &effects.entries {
             let entry_changes = take_through(&mut changes, entry.revision);
-            let rows = &effects.rows[std::mem::replace(&mut first_row, entry.rows)..entry.rows];
-            let (after, bytes) = (
-                RestorePoint::new(entry.position, entry.revision, time),
-                max_encoded_size(entry_changes, rows),
-            );
+            let rows = &effects.rows[first_row..entry.rows];
+            first_row = entry.rows;
+            let after = RestorePoint::new(entry.position, entry.revision, time);
+            let bytes = max_encoded_size(entry_changes, rows);
             if bytes > MAX_ENTRY_BYTES {
                 state.restart_at(after);
                 continue;
@@ -174,7 +174,8 @@ impl EntryBuffer {
         if let Some(chunk) = state.chunks.front_mut() {
             let (saved, end) = chunk.through(index).unwrap_or((Bytes::new(), state.start));
             chunk.entries = chunk.entries.slice(saved.len()..);
-            (state.start, state.bytes) = (end, state.bytes - saved.len());
+            state.start = end;
+            state.bytes -= saved.len();
             state.unsaved_since = entries(chunk.entries.clone()).next().map(|(after, _)| after.time);
         }
     }
@@ -278,20 +279,24 @@ impl State {
             // Merging the two oldest ranges also marks the entries between them as unreliable. That may cause a
             // point-in-time restore to be rejected, but cannot make it wrong.
             let (first, _) = self.unreliable.remove(0);
-            self.unreliable[0].0 = first;
+            let (merged_first, _) = &mut self.unreliable[0];
+            *merged_first = first;
         }
     }
 
     fn drop_first_chunk(&mut self) {
         if let Some(chunk) = self.chunks.pop_front() {
-            (self.start, self.bytes) = (chunk.end, self.bytes - chunk.entries.len());
+            self.start = chunk.end;
+            self.bytes -= chunk.entries.len();
         }
     }
 
     fn restart_at(&mut self, point: RestorePoint) {
         self.chunks.clear();
         self.open.clear();
-        (self.start, self.end, self.bytes) = (point, point, 0);
+        self.start = point;
+        self.end = point;
+        self.bytes = 0;
         self.unsaved_since.get_or_insert(point.time);
     }
 }
@@ -303,7 +308,8 @@ impl Chunk {
         if self.end.index <= index {
             return Some((self.entries.clone(), self.end));
         }
-        let (mut rest, mut found) = (self.entries.clone(), None);
+        let mut rest = self.entries.clone();
+        let mut found = None;
         while let Some((after, _)) = next_entry(&mut rest).filter(|(after, _)| after.index <= index) {
             found = Some((self.entries.len() - rest.len(), after));
         }
@@ -315,7 +321,9 @@ impl BufferedEntries {
     /// Returns the oldest entries for a segment of about `max_bytes`, ending no later than `through`. If the entry at
     /// `through` is no longer buffered, the result is empty and ends at `through`.
     pub fn into_segment(mut self, max_bytes: usize, through: RestorePoint) -> SegmentEntries {
-        let (mut chunks, mut end, mut bytes) = (Vec::new(), through, 0);
+        let mut chunks = Vec::new();
+        let mut end = through;
+        let mut bytes = 0;
         for (encoded, after) in self.chunks.iter().map_while(|chunk| chunk.through(through.index)) {
             bytes += encoded.len();
             if bytes > max_bytes && !chunks.is_empty() {

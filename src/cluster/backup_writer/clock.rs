@@ -23,13 +23,21 @@ pub(super) struct ClockReading {
 /// clock is set.
 pub(super) struct SteadyClock {
     offset: i64,
-    /// While a clock jump is not yet accepted: the new offset, and the uptime at which it was first seen.
-    jumped: Option<(i64, i64)>,
+    pending_jump: Option<PendingJump>,
+}
+
+/// A wall-clock jump whose new time has not yet lasted long enough to be accepted.
+#[derive(Clone, Copy)]
+struct PendingJump {
+    /// The wall-clock time minus the uptime after the jump, in microseconds.
+    offset: i64,
+    /// The uptime at which the jump was first seen, in microseconds.
+    since: i64,
 }
 
 impl SteadyClock {
     pub fn new(time_of_day: i64, uptime: Duration) -> Self {
-        Self { offset: time_of_day - micros(uptime), jumped: None }
+        Self { offset: time_of_day - micros(uptime), pending_jump: None }
     }
 
     pub fn read(&mut self, time_of_day: i64, uptime: Duration) -> ClockReading {
@@ -37,20 +45,22 @@ impl SteadyClock {
         let offset = time_of_day - uptime;
         let jump = offset - self.offset;
         if jump.abs() > CLOCK_TOLERANCE {
-            self.jumped.take_if(|(seen, _)| (offset - *seen).abs() > CLOCK_TOLERANCE);
-            let (_, since) = *self.jumped.get_or_insert_with(|| {
+            self.pending_jump.take_if(|pending| (offset - pending.offset).abs() > CLOCK_TOLERANCE);
+            let pending = *self.pending_jump.get_or_insert_with(|| {
                 let seconds = jump / 1_000_000;
                 tracing::warn!(
                     seconds,
                     "the clock has jumped; backup timestamps are temporarily marked as uncertain"
                 );
-                (offset, uptime)
+                PendingJump { offset, since: uptime }
             });
-            if uptime - since < MAX_SETTLE_MICROS.min(jump.abs() / 2) {
+            let settle_micros = MAX_SETTLE_MICROS.min(jump.abs() / 2);
+            if uptime - pending.since < settle_micros {
                 return ClockReading { time: self.offset + uptime, is_reliable: false };
             }
         }
-        (self.offset, self.jumped) = (offset, None);
+        self.offset = offset;
+        self.pending_jump = None;
         ClockReading { time: time_of_day, is_reliable: true }
     }
 }

@@ -95,7 +95,8 @@ impl BackupHost for ServerHost {
     }
 
     fn is_known_author(&self, author: SegmentAuthor) -> Option<bool> {
-        let (member, incarnation) = (MemberId(author.member), Incarnation(author.incarnation));
+        let member = MemberId(author.member);
+        let incarnation = Incarnation(author.incarnation);
         if member == self.member {
             return Some(incarnation == self.incarnation);
         }

@@ -16,7 +16,7 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
 use super::monitor::BackupMonitor;
-use super::{BackupHost, micros};
+use super::{BackupHost, SegmentId, micros};
 use crate::backup::{Archive, Error, FullBackup, Segment};
 use crate::state::snapshot::SnapshotSource;
 
@@ -44,11 +44,9 @@ pub(super) struct Maintenance {
     host: Arc<dyn BackupHost>,
     monitor: BackupMonitor,
     running: Option<RunningJob>,
-    /// The result of the last successful job: the current full backup, if any, and the uptime at which a new inspection
-    /// is due.
-    inspected: Option<(Option<FullBackup>, Duration)>,
-    /// The timeline and number of the newest segment after which an operator has requested a full backup.
-    requested_after: Option<(u64, u64)>,
+    inspection: Option<Inspection>,
+    /// The newest segment after which an operator has requested a full backup.
+    requested_after: Option<SegmentId>,
     next_request: Duration,
     next_audit: Duration,
     next_free_space: Duration,
@@ -56,6 +54,14 @@ pub(super) struct Maintenance {
     /// After a failed job, no job starts before this uptime.
     not_before: Duration,
     full_backup_pause: Duration,
+}
+
+/// What the last successful maintenance job found in the backup.
+struct Inspection {
+    /// The full backup from which the latest state can be restored, if the job found one.
+    full_backup: Option<FullBackup>,
+    /// The uptime at which a new inspection is due.
+    valid_until: Duration,
 }
 
 /// The kinds of maintenance job. Each finishes by pruning, unless a missing full backup is more urgent.
@@ -100,7 +106,7 @@ impl Maintenance {
             host,
             monitor,
             running: None,
-            inspected: None,
+            inspection: None,
             requested_after: None,
             next_request: Duration::ZERO,
             next_audit: Duration::ZERO,
@@ -119,11 +125,12 @@ impl Maintenance {
         }
         self.read_requests(head);
         let now = self.host.uptime();
-        let Some((full_backup, _)) = self.inspected.as_ref().filter(|(_, until)| now < *until) else {
+        let Some(inspection) = self.inspection.as_ref().filter(|inspection| now < inspection.valid_until)
+        else {
             let task = if now >= self.next_audit { Task::Audit } else { Task::Inspect };
             return self.start_job(task, head, running_time).map(|()| false);
         };
-        let full_backup = full_backup.as_ref().filter(|full_backup| leads_to(full_backup, head));
+        let full_backup = inspection.full_backup.as_ref().filter(|full_backup| leads_to(full_backup, head));
         self.monitor.set_has_full_backup(full_backup.is_some());
         Ok(now >= self.next_full_backup
             && full_backup.is_none_or(|full_backup| self.is_outdated(full_backup, head, running_time)))
@@ -148,7 +155,7 @@ impl Maintenance {
 
     /// Discards the result of the last inspection, because another member may have written a full backup since.
     pub fn invalidate_inspection(&mut self) {
-        self.inspected = None;
+        self.inspection = None;
     }
 
     /// Resets the state that only the active backup writer tracks. Called while this member is not writing the change
@@ -175,7 +182,8 @@ impl Maintenance {
     }
 
     fn finish_job(&mut self, result: Result<JobOutcome, Error>) {
-        let (now, job) = (self.host.uptime(), self.running.take().expect("the result is that of a job"));
+        let now = self.host.uptime();
+        let job = self.running.take().expect("the result is that of a job");
         match result {
             Ok(JobOutcome { full_backup, is_verified }) => {
                 // Postpone the next audit only if this job verified a full backup. After an audit finds damage, audits
@@ -188,7 +196,8 @@ impl Maintenance {
                     self.full_backup_pause = RETRY_PAUSE;
                     self.monitor.set_has_full_backup(true);
                 }
-                self.inspected = Some((full_backup, now + INSPECTION_INTERVAL.min(self.retention)));
+                let valid_until = now + INSPECTION_INTERVAL.min(self.retention);
+                self.inspection = Some(Inspection { full_backup, valid_until });
             }
             Err(error) => {
                 self.monitor.report_failure("cannot write or read a full backup; retrying", &error);
@@ -209,7 +218,7 @@ impl Maintenance {
         match self.archive.full_backup_requests(head.timeline) {
             Ok(requests) => {
                 let newest = requests.into_iter().filter(|segment| *segment <= head.number).max();
-                self.requested_after = newest.map(|segment| (head.timeline, segment));
+                self.requested_after = newest.map(|number| SegmentId { timeline: head.timeline, number });
             }
             Err(error) => self.monitor.report_failure("cannot read the requests for a full backup", &error),
         }
@@ -218,14 +227,15 @@ impl Maintenance {
     fn is_outdated(&self, full_backup: &FullBackup, head: &Segment, running_time: i64) -> bool {
         // A negative age means that the full backup is dated in the future, which also counts as outdated.
         let age = running_time.saturating_sub(full_backup.running_time());
-        let is_old = !(0..=micros(FULL_BACKUP_INTERVAL.min(self.retention))).contains(&age)
-            && head.number > full_backup.number;
+        let max_age = micros(FULL_BACKUP_INTERVAL.min(self.retention));
+        let is_old = !(0..=max_age).contains(&age) && head.number > full_backup.number;
         let log_bytes = head.header.log_bytes.saturating_sub(full_backup.header.log_bytes);
         let is_outgrown = log_bytes > MIN_LOG_BYTES.max(full_backup.header.bytes.saturating_mul(2));
-        let is_requested = self
-            .requested_after
-            .is_some_and(|(timeline, last)| timeline == full_backup.timeline && last >= full_backup.number);
-        is_old || is_outgrown || is_requested || full_backup.key.as_deref() != self.archive.key_id()
+        let is_requested = self.requested_after.is_some_and(|segment| {
+            segment.timeline == full_backup.timeline && segment.number >= full_backup.number
+        });
+        let has_other_key = full_backup.key.as_deref() != self.archive.key_id();
+        is_old || is_outgrown || is_requested || has_other_key
     }
 
     fn start_job(&mut self, task: Task, head: &Segment, running_time: i64) -> io::Result<()> {
@@ -269,9 +279,11 @@ impl Job {
     }
 
     fn write_full_backup(&self, state: SnapshotSource) -> Result<(), Error> {
-        let (started, full_backup) = (Instant::now(), self.archive.write_full_backup(&self.head, state)?);
-        let (name, revision, bytes) =
-            (full_backup.name(), full_backup.header.end.revision, full_backup.header.bytes);
+        let started = Instant::now();
+        let full_backup = self.archive.write_full_backup(&self.head, state)?;
+        let name = full_backup.name();
+        let revision = full_backup.header.end.revision;
+        let bytes = full_backup.header.bytes;
         tracing::info!(name, revision, bytes, took = ?started.elapsed(), "wrote a full backup");
         Ok(())
     }
@@ -281,11 +293,11 @@ impl Job {
         let Some(full_backup) = full_backup.filter(|full_backup| leads_to(full_backup, &self.head)) else {
             return JobOutcome::default();
         };
-        match self
+        let checked = self
             .archive
             .check_full_backup(&full_backup)
-            .and_then(|()| self.archive.check_change_log(&full_backup, self.head.number))
-        {
+            .and_then(|()| self.archive.check_change_log(&full_backup, self.head.number));
+        match checked {
             Ok(()) => JobOutcome { full_backup: Some(full_backup), is_verified: true },
             Err(defect) if defect.is_defect() => {
                 self.monitor.report_failure(
@@ -314,7 +326,8 @@ impl Job {
         };
         match self.archive.prune(self.head.timeline, &is_expired) {
             Ok(Some(oldest)) => {
-                let (before, revision) = (oldest.name(), oldest.header.end.revision);
+                let before = oldest.name();
+                let revision = oldest.header.end.revision;
                 tracing::info!(before, revision, "removed old backup objects");
             }
             Ok(None) => {}
@@ -325,7 +338,7 @@ impl Job {
 
 /// Checks whether the change log leads from `full_backup` to the segment `head` without a gap.
 fn leads_to(full_backup: &FullBackup, head: &Segment) -> bool {
-    (full_backup.timeline, full_backup.header.run) == (head.timeline, head.header.run)
+    full_backup.timeline == head.timeline && full_backup.header.run == head.header.run
 }
 
 #[cfg(test)]

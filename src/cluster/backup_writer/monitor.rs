@@ -66,7 +66,8 @@ impl BackupMonitor {
     }
 
     fn report_run(&self, first: &Segment, earlier: Option<u64>) {
-        let (timeline, origin) = (first.timeline, first.header.origin.as_ref());
+        let timeline = first.timeline;
+        let origin = first.header.origin.as_ref();
         if first.number > 1 {
             self.metrics.backup_gaps.inc();
             tracing::warn!(
@@ -114,13 +115,15 @@ impl BackupMonitor {
     /// missing full backup.
     pub fn resign(&self) {
         let state = &mut *self.state.lock();
-        (state.without_full_backup_since, state.saved_through) = (None, None);
+        state.without_full_backup_since = None;
+        state.saved_through = None;
     }
 
     /// Updates the backup gauges, and warns if the backup is behind. A member that cannot read the target does not
     /// learn what its peers have saved, so an alert must also check the time of their last save.
     pub fn sample(&self) {
-        let (unsaved_since, now) = (self.recorder.buffer.unsaved_since(), self.recorder.now().time);
+        let unsaved_since = self.recorder.buffer.unsaved_since();
+        let now = self.recorder.now().time;
         let state = &mut *self.state.lock();
         if let (Some(time), None) = (state.saved_through, state.without_full_backup_since) {
             self.metrics.internal().backup_last_save.set(time / 1_000_000);
@@ -128,9 +131,10 @@ impl BackupMonitor {
         let since = [unsaved_since, state.without_full_backup_since].into_iter().flatten().min();
         let seconds = since.map_or(0, |since| now.saturating_sub(since).max(0) / 1_000_000);
         self.metrics.backup_unsaved_seconds.set(seconds);
-        if seconds < LATE_SECONDS && state.warned.take().is_some() {
+        let is_behind = seconds >= LATE_SECONDS;
+        if !is_behind && state.warned.take().is_some() {
             tracing::info!("the backup has caught up");
-        } else if seconds >= LATE_SECONDS && state.warned.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+        } else if is_behind && state.warned.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             tracing::warn!(
                 oldest_unsaved_seconds = seconds,
                 "the backup is behind, as far as this member knows"

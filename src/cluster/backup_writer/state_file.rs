@@ -94,18 +94,21 @@ impl BackupStateFile {
     }
 
     pub fn write(&self, state: &BackupState) -> io::Result<()> {
-        let (target, fingerprint) = (self.target.clone(), self.fingerprint.clone());
-        self.store(&StoredBackupState { target, state: state.clone(), replaces: Vec::new(), fingerprint })
+        self.store(&StoredBackupState {
+            target: self.target.clone(),
+            state: state.clone(),
+            replaces: Vec::new(),
+            fingerprint: self.fingerprint.clone(),
+        })
     }
 
     /// Writes the initial state file of a restored member. It lists the timelines that the restore supersedes, and
     /// refers to no target yet.
     pub fn record_restore(directory: &Path, replaces: &[TimelineEnd]) -> io::Result<()> {
-        let (state, replaces) = (BackupState { timeline: 0, key: None }, replaces.to_vec());
         Self::new(directory, "", "").store(&StoredBackupState {
             target: String::new(),
-            state,
-            replaces,
+            state: BackupState { timeline: 0, key: None },
+            replaces: replaces.to_vec(),
             fingerprint: None,
         })
     }

@@ -19,7 +19,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::buffer::BufferedEntries;
-use super::{Error, MemberLineage, Recorder};
+use super::{Error, MemberLineage, Recorder, SegmentId};
 use crate::backup::records::{self, Effect};
 use crate::backup::{self, Archive, FetchedSegment, ObjectDefect, REVISION_STEP, RestorePoint, Segment};
 use crate::base::ids::Revision;
@@ -40,9 +40,9 @@ pub(super) enum Continuation {
     Unbroken(Segment),
     /// After this segment, but in a new run, because entries may be missing in between.
     AfterGap(Segment),
-    /// At the start of a new timeline with this number. The segment, if any, is the newest one of the timeline that the
-    /// new one supersedes.
-    NewTimeline(u64, Option<Segment>),
+    /// At the start of a new timeline. `ancestor` is the newest segment of the timeline that the new one supersedes, if
+    /// there is one.
+    NewTimeline { timeline: u64, ancestor: Option<Segment> },
 }
 
 impl Continuation {
@@ -54,26 +54,28 @@ impl Continuation {
     pub fn previous(&self) -> Option<&Segment> {
         match self {
             Self::Unbroken(segment) | Self::AfterGap(segment) => Some(segment),
-            Self::NewTimeline(..) => None,
+            Self::NewTimeline { .. } => None,
         }
     }
 
     /// Returns the newest segment of the timeline that a new timeline would supersede.
     pub fn ancestor(&self) -> Option<&Segment> {
-        if let Self::NewTimeline(_, ancestor) = self { ancestor.as_ref() } else { None }
+        if let Self::NewTimeline { ancestor, .. } = self { ancestor.as_ref() } else { None }
     }
 
     /// Returns a timeline and segment number that change whenever another member saves a segment of this cluster's
     /// history.
-    pub fn progress(&self) -> (u64, u64) {
-        self.ancestor().map_or(self.next(), |head| (head.timeline, head.number))
+    pub fn progress(&self) -> SegmentId {
+        self.ancestor().map_or(self.next(), |head| SegmentId { timeline: head.timeline, number: head.number })
     }
 
     /// Returns the timeline and number of the segment to write next.
-    pub fn next(&self) -> (u64, u64) {
+    pub fn next(&self) -> SegmentId {
         match self {
-            Self::Unbroken(segment) | Self::AfterGap(segment) => (segment.timeline, segment.number + 1),
-            Self::NewTimeline(timeline, _) => (*timeline, 1),
+            Self::Unbroken(segment) | Self::AfterGap(segment) => {
+                SegmentId { timeline: segment.timeline, number: segment.number + 1 }
+            }
+            Self::NewTimeline { timeline, .. } => SegmentId { timeline: *timeline, number: 1 },
         }
     }
 }
@@ -120,7 +122,7 @@ impl TimelineMatcher<'_> {
     ///
     /// # Errors
     /// `MissingKey` if this member lacks the key of an encrypted backup, so that its segments would hide that backup or
-    /// expose its data.
+    /// expose its data. `Unreadable` if a timeline that may belong to this cluster cannot be read.
     pub fn find(&self, known: Option<&Segment>) -> Result<Continuation, Error> {
         // Fast path: usually another member has just added a few segments to the known timeline, which needs no
         // listing.
@@ -132,32 +134,37 @@ impl TimelineMatcher<'_> {
         }
         // Check the timelines from newest to oldest. A proven match ends the search. Without one, the newest possible
         // match is used. `next_timeline` is the number that a new timeline would get.
-        let (mut next_timeline, mut candidate, mut ancestor, mut any_key) = (1, None, None, None);
+        let mut next_timeline: u64 = 1;
+        let mut candidate = None;
+        let mut ancestor = None;
+        let mut any_key = None;
         for (age, timeline) in self.archive.timelines()?.into_iter().rev().enumerate() {
             let newest = self.archive.last_segment(timeline).map_err(Error::from);
-            let matched = match newest
-                .and_then(|newest| newest.map(|last| self.match_timeline(timeline, last)).transpose())
-            {
+            let outcome =
+                newest.and_then(|newest| newest.map(|last| self.match_timeline(timeline, last)).transpose());
+            let matched = match outcome {
                 Ok(Some(matched)) => matched,
                 // The timeline has no segments, but another member may be writing its first one. Unless it has full
                 // backups, treat its number as unused, so that both members compete for the same segment instead of
                 // starting two timelines.
                 Ok(None) => {
-                    next_timeline = next_timeline
-                        .max(timeline + u64::from(!self.archive.full_backup_numbers(timeline)?.is_empty()));
+                    let has_full_backups = !self.archive.full_backup_numbers(timeline)?.is_empty();
+                    next_timeline = next_timeline.max(timeline + u64::from(has_full_backups));
                     continue;
                 }
-                Err(Error::Archive(error)) if error.is_unreadable() => match self.may_be_local(timeline, age)
-                {
-                    true => return Err(Error::Unreadable(error)),
-                    false => None,
-                },
+                Err(Error::Archive(error)) if error.is_unreadable() => {
+                    if self.may_be_local(timeline, age) {
+                        return Err(Error::Unreadable(error));
+                    }
+                    None
+                }
                 Err(error) => return Err(error),
             };
             next_timeline = next_timeline.max(timeline + 1);
             match matched {
                 Some((head, TimelineMatch::Ancestor)) => {
-                    (any_key, ancestor) = (any_key.or(head.key.clone()), ancestor.or(Some(head)))
+                    any_key = any_key.or(head.key.clone());
+                    ancestor = ancestor.or(Some(head));
                 }
                 Some((head, TimelineMatch::Proven)) => return Ok(Continuation::Unbroken(head)),
                 Some((head, TimelineMatch::Foreign)) => any_key = any_key.or(head.key),
@@ -172,7 +179,7 @@ impl TimelineMatcher<'_> {
             // Another timeline is encrypted, and this cluster may have been restored from it. Without a key, this
             // member would save the same data unencrypted.
             (None, Some(key)) if self.archive.key_id().is_none() => return Err(Error::MissingKey(key)),
-            (None, _) => Continuation::NewTimeline(next_timeline, ancestor),
+            (None, _) => Continuation::NewTimeline { timeline: next_timeline, ancestor },
         };
         // Wait for a read barrier, so that a member that is partitioned or has just joined does not record its stale
         // state as current.
@@ -201,12 +208,12 @@ impl TimelineMatcher<'_> {
     }
 
     /// Compares a timeline with this member's history, based on its last intact segment up to number `newest`. Returns
-    /// that segment, renumbered as `newest`, with the verdict. Returns `None` if the end of the timeline cannot be
-    /// decoded.
+    /// that segment, renumbered as `newest`, with the verdict. Returns `None` if the timeline ends in a newer format,
+    /// or in more than `MAX_DAMAGED` damaged segments, or has no intact segment.
     fn match_timeline(&self, timeline: u64, newest: u64) -> Result<Option<(Segment, TimelineMatch)>, Error> {
         for number in (newest.saturating_sub(MAX_DAMAGED)..=newest).rev() {
-            let (head, fetched) = match self.archive.fetch_segment(timeline, number) {
-                Ok(fetched) => (fetched.segment.clone(), fetched),
+            let fetched = match self.archive.fetch_segment(timeline, number) {
+                Ok(fetched) => fetched,
                 Err(backup::Error::Unusable { defect: ObjectDefect::NewerFormat(_), .. }) => break,
                 Err(error) if error.is_unreadable() => return Err(error.into()),
                 Err(error) => {
@@ -215,14 +222,16 @@ impl TimelineMatcher<'_> {
                     continue;
                 }
             };
+            let head = fetched.segment.clone();
+            let has_damaged_end = number < newest;
             let verdict = match self.adjust_for_copies(&head, self.match_head(fetched)?) {
                 // The newest segments are damaged, so the next segment must follow them and start a new run.
-                TimelineMatch::Proven if number < newest => TimelineMatch::Possible,
+                TimelineMatch::Proven if has_damaged_end => TimelineMatch::Possible,
                 verdict => verdict,
             };
             // Encryption may have been enabled in one of the damaged segments. In that case, only the full backup taken
             // there shows that a key is required.
-            if number < newest
+            if has_damaged_end
                 && !matches!(verdict, TimelineMatch::Foreign)
                 && let Some(key) = self.archive.full_backup_key_after(timeline, number)?
                 && !self.archive.has_key(&key)
@@ -237,17 +246,17 @@ impl TimelineMatcher<'_> {
     /// Adjusts a verdict if this member's data directory is a copy, or if a copy started the timeline. A copy and its
     /// original have the same authors and effects, so only their persisted backup state distinguishes them.
     fn adjust_for_copies(&self, head: &Segment, verdict: TimelineMatch) -> TimelineMatch {
-        let is_from_copy = head.header.origin.as_ref().is_some_and(|origin| origin.is_from_copy)
-            && self.recorded_timeline < Some(head.timeline);
+        let is_newer_than_recorded = self.recorded_timeline < Some(head.timeline);
+        let is_started_by_copy =
+            is_newer_than_recorded && head.header.origin.as_ref().is_some_and(|origin| origin.is_from_copy);
+        let is_original = !self.lineage.is_copy && self.recorded_timeline.is_some();
         match verdict {
             TimelineMatch::Locked | TimelineMatch::Ancestor | TimelineMatch::Foreign => verdict,
             // This member is the original, and a copy of its data directory started the timeline.
-            _ if !self.lineage.is_copy && is_from_copy && self.recorded_timeline.is_some() => {
-                TimelineMatch::Foreign
-            }
+            _ if is_original && is_started_by_copy => TimelineMatch::Foreign,
             _ if !self.lineage.is_copy => verdict,
             // The whole cluster was copied, and another member of the copy has already started the timeline.
-            _ if is_from_copy && head.header.author != self.recorder.host.author() => verdict,
+            _ if is_started_by_copy && head.header.author != self.recorder.host.author() => verdict,
             TimelineMatch::Proven => {
                 self.recorder.buffer.mark_saved_through(head.header.end.index);
                 TimelineMatch::Ancestor
@@ -260,30 +269,33 @@ impl TimelineMatcher<'_> {
     /// position and effects.
     fn match_head(&self, fetched: FetchedSegment) -> Result<TimelineMatch, Error> {
         let head = &fetched.segment;
-        let is_known_author =
+        let is_author_in_cluster =
             head.header.author.and_then(|author| self.recorder.host.is_known_author(author));
-        if head.header.cluster != self.cluster || is_known_author == Some(false) {
+        if head.header.cluster != self.cluster || is_author_in_cluster == Some(false) {
             return Ok(TimelineMatch::Foreign);
         }
-        let (is_known_author, buffer, end) =
-            (is_known_author.is_some(), &self.recorder.buffer, head.header.end);
+        let is_known_author = is_author_in_cluster.is_some();
+        let buffer = &self.recorder.buffer;
+        let end = head.header.end;
         // A segment that ends beyond this member's applied index may only mean that the member lags. The read barrier
         // starts after the segment was read, so it delivers every entry that this cluster can have saved there. A
         // segment that is still ahead after that belongs to another cluster.
         let is_ahead = end.index > buffer.end().index && end.index > self.recorder.catch_up()?;
         // This member's revision exceeds the segment's by more than writes can explain, so a forced recovery has bumped
         // it. The members that the recovery left behind may still be writing to that timeline.
-        if buffer.end().revision.saturating_sub(end.revision) >= REVISION_STEP / 2 {
+        let is_revision_bumped = buffer.end().revision.saturating_sub(end.revision) >= REVISION_STEP / 2;
+        if is_revision_bumped {
             return Ok(TimelineMatch::Ancestor);
         }
         if is_ahead {
             return Ok(TimelineMatch::Foreign);
         }
-        let (start, local) = {
-            let buffered = buffer.snapshot();
-            (buffered.start, buffered.entries_from(end.index).next().map(|(after, _)| after))
-        };
-        let is_buffered = [Some(start), local].iter().flatten().any(|local| local.is_same_entry(&end));
+        let buffered = buffer.snapshot();
+        let start = buffered.start;
+        let local = buffered.entries_from(end.index).next().map(|(after, _)| after);
+        // Release the snapshot, so that it does not keep entries in memory while segments are downloaded.
+        drop(buffered);
+        let is_buffered = start.is_same_entry(&end) || local.is_some_and(|local| local.is_same_entry(&end));
         let is_earlier = end.index < start.index && end.term <= start.term && end.revision <= start.revision;
         if !is_buffered && !is_earlier {
             return Ok(TimelineMatch::Foreign);
@@ -347,7 +359,8 @@ impl TimelineMatcher<'_> {
     /// compared, because clusters filled by the same script have the same keys at the same revisions, and may differ
     /// only in their values.
     fn compare_with_store(&self, put: StoredChange) -> Result<EffectComparison, Error> {
-        let (mut is_equal, pair) = (false, EncodedKeyValue::from_encoded(put.pair));
+        let mut is_equal = false;
+        let pair = EncodedKeyValue::from_encoded(put.pair);
         let snapshot = self.reader.snapshot();
         let visited = snapshot.changes(put.at.main, put.at.main, &mut |local| {
             is_equal |= local.at == put.at && local.pair == pair;
@@ -373,7 +386,10 @@ fn compare_with_buffer(entries: &[(RestorePoint, Bytes)], buffered: &BufferedEnt
     let Some((first, _)) = entries.first() else { return EffectComparison::Unknown };
     let mut local = buffered.entries_from(first.index);
     for (after, effects) in entries {
-        if !local.next().is_some_and(|local| local.0.is_same_entry(after) && local.1 == effects) {
+        let is_equal = local.next().is_some_and(|(local_after, local_effects)| {
+            local_after.is_same_entry(after) && local_effects == effects
+        });
+        if !is_equal {
             return EffectComparison::Different;
         }
     }

@@ -42,7 +42,8 @@ impl UnsavedFile {
     /// Writes the buffered entries to the file. Returns `false`, without writing, if there are none.
     pub(super) fn save(&self, buffer: &EntryBuffer) -> io::Result<bool> {
         let buffered = buffer.snapshot();
-        let (start, entries) = (buffered.start, buffered.into_segment(usize::MAX, buffer.end()));
+        let start = buffered.start;
+        let entries = buffered.into_segment(usize::MAX, buffer.end());
         if entries.chunks.is_empty() {
             return Ok(false);
         }
@@ -64,9 +65,10 @@ impl UnsavedFile {
             Ok(content) => {
                 let decoded =
                     decode(content.into()).filter(|(header, _)| header.incarnation == self.incarnation);
-                if !decoded
-                    .is_some_and(|(header, entries)| buffer.resume(header.start, entries, &header.unreliable))
-                {
+                let is_resumed = decoded.is_some_and(|(header, entries)| {
+                    buffer.resume(header.start, entries, &header.unreliable)
+                });
+                if !is_resumed {
                     tracing::warn!(
                         "ignoring pending backup entries that are corrupt or do not match the data"
                     );

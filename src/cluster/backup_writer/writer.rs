@@ -6,17 +6,16 @@
 //! when the backup makes no progress. That covers a leader that runs etcd, has no backup configured, or cannot reach
 //! the target.
 
+mod header;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::buffer::SegmentEntries;
 use super::maintenance::Maintenance;
 use super::monitor::BackupMonitor;
 use super::timeline_match::{Continuation, TimelineMatcher};
-use super::{BackupState, BackupWriterParts, Error, MemberLineage, Recorder, micros};
-use crate::backup::{
-    self, Archive, RestorePoint, Segment, SegmentHeader, SegmentTimes, TimelineEnd, TimelineOrigin,
-};
+use super::{BackupState, BackupWriterParts, Error, MemberLineage, Recorder, SegmentId, micros};
+use crate::backup::{self, Archive, RestorePoint, Segment};
 use crate::state::mvcc::Reader;
 
 /// Maximum interval between segments while clients are writing.
@@ -51,16 +50,28 @@ pub(crate) struct SegmentWriter {
     phase: Phase,
     /// After a failure, `step` does nothing before this uptime.
     not_before: Duration,
-    /// The timeline and number of the last segment that the target rejected, and the uptime of its first rejection.
-    refused: Option<((u64, u64), Duration)>,
+    last_rejection: Option<Rejection>,
     backup_state: Option<BackupState>,
-    /// Whether the backup state file has been written since startup. It is written once even if unchanged, because a
-    /// file from an earlier release lacks the fingerprint that detects copies.
-    is_state_persisted: bool,
+    /// Whether this member has tried to write the backup state file since startup. The file is written once even if
+    /// unchanged, because a file from an earlier release lacks the fingerprint that detects copies.
+    has_tried_to_persist: bool,
     lineage: MemberLineage,
-    /// Digest of the newest known segment, and the uptime at which this member learned of it. Used to advance the
-    /// timeline's running time.
-    head_known_since: (String, Duration),
+    known_head: KnownHead,
+}
+
+/// A segment that the target rejected, and the uptime of its first rejection.
+#[derive(Clone, Copy)]
+struct Rejection {
+    segment: SegmentId,
+    since: Duration,
+}
+
+/// The newest segment that this member knows of. Used to advance the timeline's running time.
+#[derive(Default)]
+struct KnownHead {
+    digest: String,
+    /// The uptime at which this member learned of the segment, or started to write it.
+    since: Duration,
 }
 
 enum Phase {
@@ -95,7 +106,8 @@ impl SegmentWriter {
     pub fn new(parts: BackupWriterParts) -> Self {
         let BackupWriterParts { archive, retention, cluster, lineage, host, reader, metrics, start, memory } =
             parts;
-        let (backup_state, segment_bytes) = (host.read_backup_state(), (memory / 8).min(MAX_SEGMENT_BYTES));
+        let backup_state = host.read_backup_state();
+        let segment_bytes = (memory / 8).min(MAX_SEGMENT_BYTES);
         // Reserve three times the segment size for reading a segment: as stored, decrypted and decompressed.
         let recorder = Arc::new(Recorder::new(host.clone(), &start, memory - 3 * segment_bytes));
         let monitor = BackupMonitor::new(recorder.clone(), metrics);
@@ -110,11 +122,11 @@ impl SegmentWriter {
             segment_bytes,
             phase: Phase::Untested,
             not_before: Duration::ZERO,
-            refused: None,
+            last_rejection: None,
             backup_state,
-            is_state_persisted: false,
+            has_tried_to_persist: false,
             lineage,
-            head_known_since: (String::new(), Duration::ZERO),
+            known_head: KnownHead::default(),
         }
     }
 
@@ -188,11 +200,13 @@ impl SegmentWriter {
     }
 
     /// Handles a segment that the target rejected: delays the next attempt, and prunes in case the target is full.
-    fn back_off(&mut self, segment: (u64, u64), previous: &Segment) -> Result<(), Error> {
+    fn back_off(&mut self, segment: SegmentId, previous: &Segment) -> Result<(), Error> {
         let now = self.uptime();
-        let since = self.refused.filter(|(refused, _)| *refused == segment).map_or(now, |(_, since)| since);
+        let earlier = self.last_rejection.filter(|rejection| rejection.segment == segment);
+        let since = earlier.map_or(now, |rejection| rejection.since);
         let backoff = (now - since) / UPLOAD_BACKOFF_DIVISOR;
-        (self.refused, self.not_before) = (Some((segment, since)), now + backoff.min(MAX_UPLOAD_PAUSE));
+        self.last_rejection = Some(Rejection { segment, since });
+        self.not_before = now + backoff.min(MAX_UPLOAD_PAUSE);
         let running_time = self.running_time(previous);
         Ok(self.maintenance.free_space(previous, running_time, backoff)?)
     }
@@ -235,10 +249,10 @@ impl SegmentWriter {
         }
         let continuation = self.find_continuation(last.as_ref())?;
         let has_unsaved = self.recorder.buffer.has_unsaved();
-        let same = last.filter(|last| {
-            (last.continuation.progress(), last.has_unsaved) == (continuation.progress(), has_unsaved)
+        let unchanged_poll = last.filter(|last| {
+            last.continuation.progress() == continuation.progress() && last.has_unsaved == has_unsaved
         });
-        let stalls = same.map_or(0, |last| last.stalls + 1);
+        let stalls = unchanged_poll.map_or(0, |last| last.stalls + 1);
         let waits_for_peers =
             self.lineage.is_copy && !self.lineage.is_single_member && continuation.ancestor().is_some();
         let max_stalls = if waits_for_peers { STALLS_FOR_COPY } else { 1 };
@@ -258,7 +272,8 @@ impl SegmentWriter {
     }
 
     fn write(&mut self, mut head: Segment, mut saved_at: Duration) -> Result<Phase, Error> {
-        let (buffer, now) = (&self.recorder.buffer, self.uptime());
+        let buffer = &self.recorder.buffer;
+        let now = self.uptime();
         // Save early during a burst of writes, which could overflow the buffer before the next interval.
         let is_filling = buffer.bytes() >= self.segment_bytes / 2;
         let goal = if buffer.has_unsaved() {
@@ -267,15 +282,18 @@ impl SegmentWriter {
             (now >= saved_at + HEARTBEAT_INTERVAL).then(|| self.confirmed_goal()).transpose()?
         };
         if let Some(goal) = goal {
-            (head, saved_at) = (self.save(Continuation::Unbroken(head), goal)?, now);
+            head = self.save(Continuation::Unbroken(head), goal)?;
+            saved_at = now;
         }
         let running_time = self.running_time(&head);
         if self.maintenance.needs_full_backup(&head, running_time)? {
             // A full backup must be the state at the exact end of a segment, so capture the state first and then write
             // a segment that ends there. Creating that segment also makes this member the only one that writes its full
             // backup.
-            let (confirmed, state) = (self.confirmed_goal()?, self.recorder.host.capture_state()?);
-            let point = RestorePoint::new(state.position(), state.revisions().0, confirmed.point.time);
+            let confirmed = self.confirmed_goal()?;
+            let state = self.recorder.host.capture_state()?;
+            let (revision, _) = state.revisions();
+            let point = RestorePoint::new(state.position(), revision, confirmed.point.time);
             head = self.save(Continuation::Unbroken(head), Goal { point, ..confirmed })?;
             self.maintenance.write_full_backup(&head, state)?;
         }
@@ -333,8 +351,8 @@ impl SegmentWriter {
 
     /// Records `segment` as this cluster's newest segment, and persists its timeline and key ID if they have changed.
     fn record_head(&mut self, segment: &Segment) {
-        if self.head_known_since.0 != segment.digest {
-            self.head_known_since = (segment.digest.clone(), self.uptime());
+        if self.known_head.digest != segment.digest {
+            self.known_head = KnownHead { digest: segment.digest.clone(), since: self.uptime() };
         }
         let key = segment.key.clone().or_else(|| self.backup_state.as_ref()?.key.clone());
         let backup_state = BackupState { timeline: segment.timeline, key };
@@ -342,51 +360,55 @@ impl SegmentWriter {
             initial_cluster_hash: self.lineage.initial_cluster_hash,
             ..MemberLineage::default()
         };
-        if !self.is_state_persisted || self.backup_state.as_ref() != Some(&backup_state) {
+        let has_changed = self.backup_state.as_ref() != Some(&backup_state);
+        if !self.has_tried_to_persist || has_changed {
             if let Err(error) = self.recorder.host.write_backup_state(&backup_state) {
                 self.monitor.report_failure("cannot record the backup state in the data directory", &error);
             }
-            (self.backup_state, self.is_state_persisted) = (Some(backup_state), true);
+            self.backup_state = Some(backup_state);
+            self.has_tried_to_persist = true;
         }
     }
 
     /// Returns the timeline's current running time: that of `newest` plus the uptime since this member learned of it.
     /// `newest` must be the segment that was last passed to `record_head`.
     fn running_time(&self, newest: &Segment) -> i64 {
-        newest.running_time().saturating_add(micros(self.uptime().saturating_sub(self.head_known_since.1)))
+        let elapsed = self.uptime().saturating_sub(self.known_head.since);
+        newest.running_time().saturating_add(micros(elapsed))
     }
 
     /// Writes one or more segments, until one ends at `goal`. Returns the last segment.
     fn save(&mut self, mut continuation: Continuation, goal: Goal) -> Result<Segment, Error> {
         loop {
-            let (previous, (timeline, number)) = (continuation.previous(), continuation.next());
+            let previous = continuation.previous();
+            let next = continuation.next();
+            let SegmentId { timeline, number } = next;
             // Check that the preceding segment still exists. The target may have been emptied, or this member may have
             // been suspended for so long that the segment was pruned.
             if previous.is_some() && !self.archive.has_segment(timeline, number - 1)? {
                 return self.check_mounted().and(Err(Error::HeadLost(timeline)));
             }
-            let (started, buffered) = (self.uptime(), self.recorder.buffer.snapshot());
+            let started = self.uptime();
+            let buffered = self.recorder.buffer.snapshot();
             // Continue the current run only if the buffer starts where the change log ends. If it does not, entries
             // were lost in between, and this segment starts a new run.
-            let run = continuation.head().filter(|head| head.header.end.index == buffered.start.index);
-            let run = run.map_or(number, |head| head.header.run);
+            let adjacent_head =
+                continuation.head().filter(|head| head.header.end.index == buffered.start.index);
+            let run = adjacent_head.map_or(number, |head| head.header.run);
             // Retry a rejected segment at the minimum size, so that each attempt does not compress and upload more than
             // the last.
-            let is_retry = self.refused.is_some_and(|(refused, _)| refused == (timeline, number));
+            let is_retry = self.last_rejection.is_some_and(|rejection| rejection.segment == next);
             let entries = buffered.into_segment(if is_retry { 0 } else { self.segment_bytes }, goal.point);
             let header = self.header(&continuation, run, &entries, goal)?;
             let appended = self.archive.append((timeline, number), header, entries.chunks);
-            if let Some(previous) = previous
-                && matches!(appended, Err(backup::Error::Io { .. } | backup::Error::S3(_)))
-            {
-                self.back_off((timeline, number), previous)?;
+            let is_rejected = matches!(appended, Err(backup::Error::Io { .. } | backup::Error::S3(_)));
+            if is_rejected && let Some(previous) = previous {
+                self.back_off(next, previous)?;
             }
             let segment = appended?;
-            self.monitor.segment_saved(
-                &segment,
-                self.backup_state.as_ref().map(|backup_state| backup_state.timeline),
-            );
-            self.head_known_since = (segment.digest.clone(), started);
+            let earlier_timeline = self.backup_state.as_ref().map(|backup_state| backup_state.timeline);
+            self.monitor.segment_saved(&segment, earlier_timeline);
+            self.known_head = KnownHead { digest: segment.digest.clone(), since: started };
             self.record_head(&segment);
             self.recorder.buffer.mark_saved_through(segment.header.end.index);
             if segment.header.end.index == goal.point.index {
@@ -394,80 +416,6 @@ impl SegmentWriter {
             }
             continuation = Continuation::Unbroken(segment);
         }
-    }
-
-    fn header(
-        &self,
-        continuation: &Continuation,
-        run: u64,
-        entries: &SegmentEntries,
-        goal: Goal,
-    ) -> Result<SegmentHeader, Error> {
-        let previous = continuation.previous();
-        let bytes: usize = entries.chunks.iter().map(|chunk| chunk.len()).sum();
-        let entries_in = previous.map(|segment| segment.header.entries_in.unwrap_or(segment.number));
-        Ok(SegmentHeader {
-            cluster: self.cluster.clone(),
-            run,
-            previous: previous.map(|segment| segment.digest.clone()),
-            end: entries.end,
-            log_bytes: previous.map_or(0, |segment| segment.header.log_bytes).saturating_add(bytes as u64),
-            author: self.recorder.host.author(),
-            entries_in: entries_in.filter(|_| bytes == 0),
-            times: self.times(previous, entries, goal)?,
-            origin: previous.map_or_else(
-                || Some(self.origin(continuation.ancestor())),
-                |segment| segment.header.origin.clone(),
-            ),
-        })
-    }
-
-    fn origin(&self, ancestor: Option<&Segment>) -> TimelineOrigin {
-        let mut replaces = self.lineage.replaces.clone();
-        if let Some(head) = ancestor {
-            replaces.extend(head.header.origin.iter().flat_map(|origin| &origin.replaces));
-            replaces.push(TimelineEnd {
-                timeline: head.timeline,
-                cluster: head.cluster(),
-                segment: head.number,
-            });
-        }
-        TimelineOrigin {
-            initial_cluster_hash: self.lineage.initial_cluster_hash,
-            replaces,
-            is_from_copy: self.lineage.is_copy,
-        }
-    }
-
-    fn times(
-        &self,
-        previous: Option<&Segment>,
-        entries: &SegmentEntries,
-        goal: Goal,
-    ) -> Result<SegmentTimes, Error> {
-        let running_time = previous.map_or(entries.end.time, |segment| self.running_time(segment));
-        let entry_times = SegmentTimes { unreliable: entries.unreliable.clone(), ..SegmentTimes::default() };
-        let is_end_reliable = if entries.chunks.is_empty() {
-            goal.is_confirmed
-        } else {
-            entry_times.is_reliable(entries.end.index)
-        };
-        let mut times = SegmentTimes {
-            is_end_unreliable: !is_end_reliable,
-            running_time: Some(running_time),
-            ..entry_times.clone()
-        };
-        let reliable_points = entries.restore_points().filter(|after| entry_times.is_reliable(after.index));
-        times.continue_from(previous, reliable_points.chain(is_end_reliable.then_some(entries.end)));
-        // Drop the oldest clock regression once its segment has been pruned and twice the retention period has passed.
-        // It must outlast its segment, because a clock that was set back also gives wrong timestamps to later segments.
-        if let (Some(previous), Some(oldest)) = (previous, times.clock_regressions.first())
-            && running_time.saturating_sub(oldest.running_time) / 2 > micros(self.retention)
-            && !self.archive.has_segment(previous.timeline, oldest.segment)?
-        {
-            times.clock_regressions.remove(0);
-        }
-        Ok(times)
     }
 
     fn uptime(&self) -> Duration {
