@@ -13,7 +13,7 @@
 //! 4. This file: add a field to `Tables`, and make `needed_release` return the release that the data requires.
 //! 5. `src/state/command.rs`: extend `name`, `allowed_when_full` and `Outcome`. Execute the command in
 //!    `src/pipeline/apply.rs`.
-//! 6. `src/tests/model`: add the command to `programs.rs` and `naive.rs`, and a comparison to `state_machine.rs`.
+//! 6. `src/tests/model`: add the command to `operations.rs` and `naive.rs`, and a comparison to `state_machine.rs`.
 //!
 //! Check: `cargo test --lib -- model::state_machine model::transfer`.
 

@@ -6,6 +6,7 @@ mod access;
 mod arguments;
 mod calls;
 mod channel;
+mod connect;
 mod error;
 mod explicit_flags;
 mod hashes;
@@ -16,13 +17,10 @@ pub(crate) mod tls_failure;
 mod trust;
 
 use std::collections::BTreeMap;
-use std::io;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::select_ok;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use http::Response;
 use http::uri::PathAndQuery;
@@ -31,12 +29,11 @@ use prost::Message;
 use tokio::time::{sleep, timeout};
 use tonic::client::Grpc;
 use tonic::transport::Channel;
-use tonic::{Request, Status, Streaming};
+use tonic::{Status, Streaming};
 
-use crate::net::login::{self, Token, with_token};
+use crate::net::login::{Token, with_token};
 use crate::net::{HttpConnection, Target};
 use crate::wire::RawCodec;
-use crate::wire::etcdserverpb::AuthenticateRequest;
 pub(crate) use access::AccessArguments;
 pub(crate) use arguments::{ConnectionArguments, go_duration};
 pub(crate) use calls::{NamedMessage, StreamedCall, UnaryCall};
@@ -45,14 +42,10 @@ pub(crate) use error::{DEADLINE_EXCEEDED, Error, is_stale_token};
 use error::{FailureKind, cause};
 pub(crate) use hashes::{DataHash, FULL_SCAN_TIMEOUT, comparable_hashes, standby_hash};
 pub(crate) use members::{MemberClients, MemberResponse, UrlScope};
-use readiness::NotReadyError;
 pub(crate) use readiness::{NotReady, printable};
 pub(crate) use trust::TrustPolicy;
 
-/// How long a connection attempt runs alone before the next endpoint is tried in parallel.
-const HEAD_START: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum number of attempts for a call that keeps failing with retryable errors.
 const MAX_ATTEMPTS: usize = 100;
 const MAX_LOGINS: usize = 3;
@@ -392,96 +385,6 @@ impl EtcdClient {
             (None, Some(index)) => format!("{} did not respond", self.endpoint_name(index)),
             (None, None) => self.failures(),
         })
-    }
-
-    /// Returns the current session, or waits until an endpoint is reachable and logs in there. If the login fails,
-    /// returns the endpoint's index and the error.
-    async fn wait_for_session(&self) -> Result<ClientSession, (usize, Status)> {
-        if let Some(session) = self.state.lock().session.clone() {
-            return Ok(session);
-        }
-        let mut found = pin!(self.first_reachable(|index| async move {
-            loop {
-                if let Some(channel) = self.dial(index).await {
-                    return Some(channel);
-                }
-                sleep(RETRY_DELAY).await;
-            }
-        }));
-        let mut reported = String::new();
-        let found = loop {
-            if let Ok(found) = timeout(REPORT_INTERVAL, &mut found).await {
-                break found;
-            }
-            // Without a call timeout, these warnings are the only indication of why the command hangs.
-            if self.call_timeout.is_none() && reported != self.failures() {
-                reported = self.failures();
-                for failure in reported.lines() {
-                    tracing::warn!("{}; still trying", failure.trim_start());
-                }
-            }
-        };
-        let (index, channel) = found.expect("the attempts end only with a channel");
-        self.log_in(index, channel).await.map_err(|status| (index, status))
-    }
-
-    /// Dials the endpoints at intervals of `HEAD_START`, without waiting for earlier attempts to fail. Returns the
-    /// index and channel of the first endpoint that connects.
-    async fn first_reachable<F>(&self, dial: impl Fn(usize) -> F) -> Option<(usize, Channel)>
-    where
-        F: Future<Output = Option<Channel>>,
-    {
-        let (first, count) = (self.state.lock().first, self.endpoints.len());
-        let attempts = (0..count).map(|offset| {
-            let index = (first + offset) % count;
-            let dialed = dial(index);
-            Box::pin(async move {
-                if offset > 0 {
-                    sleep(HEAD_START * offset as u32).await;
-                }
-                dialed.await.map(|channel| (index, channel)).ok_or(())
-            })
-        });
-        select_ok(attempts).await.ok().map(|(found, _others)| found)
-    }
-
-    async fn dial(&self, index: usize) -> Option<Channel> {
-        let (endpoint, target) = &self.endpoints[index];
-        tracing::debug!(endpoint, "connecting");
-        let describe = |error: io::Error| match error.get_ref() {
-            Some(cause) if cause.is::<NotReadyError>() => format!("responds, but {error}"),
-            _ => format!("cannot be reached: {error}"),
-        };
-        let dialed = self.settings.channel.connect(target).await;
-        dialed.map_err(|error| self.record_failure(index, describe(error))).ok()
-    }
-
-    async fn log_in(&self, index: usize, channel: Channel) -> Result<ClientSession, Status> {
-        // If the login fails, the next connection starts with the next endpoint.
-        self.state.lock().first = index + 1;
-        let cached_login = self.state.lock().login.clone();
-        let token = match (&self.settings.identity, cached_login) {
-            (ClientIdentity::Anonymous, _) => None,
-            (ClientIdentity::Token(token), _) => Some(token.clone()),
-            (ClientIdentity::User { .. }, Some(token)) => token,
-            (ClientIdentity::User { name, password }, None) => {
-                let failure = format!(
-                    "did not respond to the login: it has no quorum, or password verification is slow. Try a \
-                     longer --dial-timeout than {:?}, and a longer --command-timeout",
-                    self.settings.channel.dial_timeout
-                );
-                self.state.lock().failures.insert(index, failure);
-                let request =
-                    Request::new(AuthenticateRequest { name: name.clone(), password: password.clone() });
-                let request = if self.has_multiple_endpoints() { leader::require(request) } else { request };
-                login::send_login(&channel, request).await?
-            }
-        };
-        let session = ClientSession { channel, token, index };
-        let mut state = self.state.lock();
-        state.failures.remove(&index);
-        (state.session, state.login) = (Some(session.clone()), Some(session.token.clone()));
-        Ok(session)
     }
 
     fn endpoint_name(&self, index: usize) -> String {

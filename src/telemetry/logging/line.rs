@@ -16,7 +16,7 @@ use super::queue::LossReport;
 const USUAL_BYTES: usize = 512;
 /// Maps module paths to the paths that they had in earlier releases. Log lines show the released path, because users
 /// filter on it.
-const RELEASED_TARGETS: [(&str, &str); 14] = [
+const RELEASED_TARGETS: [(&str, &str); 15] = [
     ("decklog::api::front::not_serving", "decklog::api::front::absence"),
     ("decklog::backup::full_backup", "decklog::archive::base"),
     ("decklog::backup", "decklog::archive"),
@@ -26,6 +26,7 @@ const RELEASED_TARGETS: [(&str, &str); 14] = [
     ("decklog::cluster::backup_writer::timeline_match", "decklog::cluster::uploader::kinship"),
     ("decklog::cluster::backup_writer", "decklog::cluster::uploader"),
     ("decklog::cluster::start::poll", "decklog::cluster::start::survey"),
+    ("decklog::net::client::connect", "decklog::net::client"),
     ("decklog::server::repair_store", "decklog::server::restore_store"),
     ("decklog::server::startup::monitor", "decklog::server::startup::watch"),
     ("decklog::server::startup::state_file", "decklog::server::startup::notes_file"),

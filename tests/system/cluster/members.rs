@@ -1,7 +1,9 @@
 //! The harness for cluster tests: starts, stops and queries members that are real processes. The members are numbered
 //! from 0.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod hashes;
+
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use decklog::wire::etcdserverpb::{HashKvRequest, PutRequest, RangeRequest, StatusRequest};
+use decklog::wire::etcdserverpb::{PutRequest, RangeRequest, StatusRequest};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 use tonic::Status;
@@ -21,6 +23,7 @@ use crate::support::server::{Launch, Process, Server, decklog_program};
 use crate::support::small_disk::SmallDisk;
 use crate::support::transfers::try_transfer;
 use crate::support::until::{until, wait_for};
+use hashes::wait_until_equal;
 
 /// A request that has no response after this time is retried, because it may have been forwarded to a leader that has
 /// failed.
@@ -475,26 +478,6 @@ pub async fn retry_until_ok<T>(mut request: impl AsyncFnMut() -> Result<T, Statu
     });
     let response = response.await;
     response.unwrap_or_else(|| panic!("the request never succeeded: {last_error:?}"))
-}
-
-async fn wait_until_equal(urls: &[&String]) {
-    let mut seen = Vec::new();
-    let are_equal = wait_for(async || {
-        seen.clear();
-        for url in urls {
-            let mut client = MaintenanceClient::new(channel(url));
-            // A member that was just promoted may not know it yet, and then returns an error.
-            let response = client.hash_kv(HashKvRequest { revision: 0 }).await.ok();
-            // etcd 3.5 has the hashed revision only in the header.
-            let response = response.map(tonic::Response::into_inner);
-            seen.push(
-                response.map(|response| (response.hash, response.header.map(|header| header.revision))),
-            );
-        }
-        (seen[0].is_some() && seen.iter().collect::<BTreeSet<_>>().len() == 1).then_some(())
-    });
-    let is_equal = are_equal.await.is_some();
-    assert!(is_equal, "members differ: {seen:?}");
 }
 
 pub fn channel(url: &str) -> Channel {
