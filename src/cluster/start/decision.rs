@@ -166,8 +166,15 @@ pub(crate) struct VolatileState {
 impl Decider {
     /// Creates the decider for a new process. `run_id` must be random.
     pub fn new(flags: StartFlags, run_id: u64) -> Self {
-        let (persisted, volatile, warnings) = Default::default();
-        Self { flags, run_id, persisted, local: None, found_damage: None, volatile, warnings }
+        Self {
+            flags,
+            run_id,
+            persisted: PersistedState::default(),
+            local: None,
+            found_damage: None,
+            volatile: VolatileState::default(),
+            warnings: Vec::new(),
+        }
     }
 
     pub fn decide(&mut self, round: &RoundInput<'_>) -> NextStep {
@@ -186,10 +193,12 @@ impl Decider {
     /// Records that the member in the data directory has been opened. From then on, neither `--force-new-cluster` nor
     /// `--continue-alone` has any effect.
     pub fn mark_running(&mut self, view: ClusterView) {
-        (self.flags.force_new_cluster, self.flags.recovery_code, self.volatile.is_misplaced) =
-            (false, None, false);
-        (self.found_damage, self.persisted.member.damage, self.persisted.member.requested_removal) =
-            (None, None, false);
+        self.flags.force_new_cluster = false;
+        self.flags.recovery_code = None;
+        self.volatile.is_misplaced = false;
+        self.found_damage = None;
+        self.persisted.member.damage = None;
+        self.persisted.member.requested_removal = false;
         self.set_local_member(Some(LocalMember { view, state: DataState::Running }));
     }
 
@@ -204,16 +213,20 @@ impl Decider {
             None if self.persisted.removed_id.is_some() => DirContents::Removed,
             None => {
                 let initial_urls = self.flags.initial_urls().filter(|_| self.flags.is_initial_member());
-                let (id, plan) = (self.persisted.chosen_id, self.volatile.plan.clone());
-                DirContents::Empty { id, initial_urls: initial_urls.cloned().collect(), plan }
+                DirContents::Empty {
+                    id: self.persisted.chosen_id,
+                    initial_urls: initial_urls.cloned().collect(),
+                    plan: self.volatile.plan.clone(),
+                }
             }
         };
+        let has_damaged_wal = self.damage().is_some_and(|damage| damage.part == DamagedPart::Wal);
+        let lacks_data =
+            |local: &LocalMember| local.state != DataState::MetadataOnly && !local.view.has_data();
         let unopened_reason = match (self.member(), &self.persisted.member.fenced_by) {
             (None, _) => UnopenedReason::default(),
-            _ if self.damage().is_some_and(|it| it.part == DamagedPart::Wal) => UnopenedReason::WithoutData,
-            (Some(local), _) if local.state != DataState::MetadataOnly && !local.view.has_data() => {
-                UnopenedReason::WithoutData
-            }
+            _ if has_damaged_wal => UnopenedReason::WithoutData,
+            (Some(local), _) if lacks_data(local) => UnopenedReason::WithoutData,
             (_, Some(conflict)) => UnopenedReason::Fenced(conflict.clone()),
             _ if is_misplaced => UnopenedReason::Misplaced,
             _ => UnopenedReason::Starting,
@@ -246,17 +259,17 @@ impl Decider {
     /// number of members if this member has a leader and is connected to every peer, and `None` if not.
     pub fn is_due(&self, second: u64, settled: Option<usize>) -> bool {
         let is_settled = settled == self.local.as_ref().map(|local| local.view.members.len());
+        let has_callers = !self.volatile.callers.is_empty();
         if self.flags.fixed_state.is_some() {
-            return (settled.is_none() || !self.volatile.callers.is_empty())
-                && second.is_multiple_of(REPORT_ONLY_SECONDS);
+            return (settled.is_none() || has_callers) && second.is_multiple_of(REPORT_ONLY_SECONDS);
         }
         // An initial member that is missing from the membership never contacts this cluster, and could bootstrap a
         // second cluster unnoticed. Poll frequently while there is one.
         let mut others = self.flags.initial_members.iter().filter(|member| member.name != self.flags.name);
         let lacks_initial_member =
-            self.local.as_ref().is_some_and(|local| others.any(|it| !local.view.lists(it)));
+            self.local.as_ref().is_some_and(|local| others.any(|initial| !local.view.lists(initial)));
         let period = if lacks_initial_member { FAST_POLL_SECONDS } else { IDLE_POLL_SECONDS };
-        !is_settled || !self.volatile.callers.is_empty() || second % period == FIRST_ROUND_SECOND % period
+        !is_settled || has_callers || second % period == FIRST_ROUND_SECOND % period
     }
 
     /// Returns the member in the data directory. In auto mode, a member that was removed does not count.
@@ -273,11 +286,8 @@ impl Decider {
 
     /// Returns the value of `--continue-alone`, unless the code is spent or is for a member with another name.
     fn unspent_code(&self) -> Option<&String> {
-        let code = self
-            .flags
-            .recovery_code
-            .as_ref()
-            .filter(|_| self.flags.recovery_code != self.persisted.member.spent_code);
+        let is_spent = self.flags.recovery_code == self.persisted.member.spent_code;
+        let code = self.flags.recovery_code.as_ref().filter(|_| !is_spent);
         code.filter(|code| code.rsplit_once(':').is_some_and(|(name, _)| name == self.flags.name))
     }
 
@@ -296,24 +306,28 @@ impl Decider {
         self.found_damage = round.damage.cloned();
         // Outside auto mode, the operator vouches for the data, so recorded damage is forgotten. The exception is a WAL
         // that is known to be outdated, which only `--force-new-cluster` overrides.
-        let is_waived =
-            |it: &Damage| it.part != DamagedPart::Wal || it.may_be_transient || self.flags.force_new_cluster;
+        let is_waived = |damage: &Damage| {
+            damage.part != DamagedPart::Wal || damage.may_be_transient || self.flags.force_new_cluster
+        };
         self.persisted.member.damage.take_if(|damage| self.flags.fixed_state.is_some() && is_waived(damage));
         let is_copy =
             !self.persisted.chosen_for_urls.is_empty() && self.persisted.chosen_for_urls != self.flags.urls;
         if self.member().is_none() && self.flags.fixed_state.is_none() {
             if self.persisted.chosen_id == 0 || is_copy {
-                (self.persisted.chosen_id, self.persisted.last_cluster, self.persisted.last_peer_urls) =
-                    (round.random, None, BTreeSet::new());
+                self.persisted.chosen_id = round.random;
+                self.persisted.last_cluster = None;
+                self.persisted.last_peer_urls = BTreeSet::new();
             }
             self.persisted.chosen_for_urls.clone_from(&self.flags.urls);
         }
         // A stale DNS record can route this process's own URL to any process. Only one that also advertises the URL is
         // a duplicate.
-        let at_own_url = round.responses.into_iter().flatten().filter(|it| self.flags.urls.contains(&it.url));
-        let mut others = at_own_url.flat_map(|it| &it.report).filter(|it| it.run_id != self.run_id);
+        let at_own_url =
+            round.responses.into_iter().flatten().filter(|response| self.flags.urls.contains(&response.url));
+        let mut others =
+            at_own_url.flat_map(|response| &response.report).filter(|report| report.run_id != self.run_id);
         self.volatile.has_duplicate |=
-            others.any(|it| self.flags.as_member().has_any_url(it.advertised_urls()));
+            others.any(|report| self.flags.as_member().has_any_url(report.advertised_urls()));
         let is_same = identity(self) == before;
         if !is_same {
             let VolatileState { callers, has_duplicate, .. } = std::mem::take(&mut self.volatile);
@@ -337,7 +351,9 @@ impl Decider {
             bootstrap_plan: self.persisted.bootstrap_plan.as_ref().filter(is_of_cluster).cloned(),
             code_salt: record.offer_at(view.last_entry).revocations,
             resume_codes: record.resume_codes.clone(),
-            written_at: view.written_at.or(record.fenced_by.as_ref().and_then(|it| it.local_written_at)),
+            written_at: view
+                .written_at
+                .or(record.fenced_by.as_ref().and_then(|conflict| conflict.local_written_at)),
             written_before: record.last_write.map(|write| write.time),
             ..view
         }
@@ -357,11 +373,15 @@ impl Decider {
         let members = view
             .members
             .iter()
-            .filter(|it| it.id != view.member_id)
+            .filter(|member| member.id != view.member_id)
             .chain(placement::entry_if_moved(flags, local));
         let members: BTreeSet<String> = members.flat_map(|member| member.urls.clone()).collect();
-        let conflict_urls =
-            persisted.member.fenced_by.iter().flat_map(|conflict| &conflict.members).flat_map(|it| &it.urls);
+        let conflict_urls = persisted
+            .member
+            .fenced_by
+            .iter()
+            .flat_map(|conflict| &conflict.members)
+            .flat_map(|member| &member.urls);
         let initial_urls = flags.initial_urls().filter(|_| flags.fixed_state.is_none());
         let all = members.iter().chain(conflict_urls).chain(initial_urls).chain(&volatile.callers);
         let urls = all.filter(|url| flags.may_poll(url)).cloned().chain(own_urls).collect();
@@ -377,8 +397,8 @@ impl Decider {
         };
         let expects_peers = *state == DataState::Running
             && !view.expected_members(&flags.name, &facts.report.initial_members).is_empty();
-        let callback_url =
-            flags.urls.first().filter(|_| !volatile.conflicting_ids.is_empty() || expects_peers).cloned();
+        let wants_callback = !volatile.conflicting_ids.is_empty() || expects_peers;
+        let callback_url = flags.urls.first().filter(|_| wants_callback).cloned();
         PollRequest { urls, polls_service: timeout == PollTimeout::Full, timeout, callback_url }
     }
 }
@@ -386,8 +406,10 @@ impl Decider {
 /// Returns the step that follows from the flags and the data directory alone, or `None` if peers must be polled first.
 /// Outside auto mode, startup always takes one of these steps.
 fn decide_locally(facts: &Facts<'_>, local: Option<&LocalMember>) -> Option<Verdict> {
-    let (flags, record, state) = (facts.flags, &facts.persisted.member, facts.stored.map(|it| it.state));
-    let last_recovery = facts.stored.and_then(|it| it.view.recoveries().last());
+    let flags = facts.flags;
+    let record = &facts.persisted.member;
+    let state = facts.stored.map(|stored| stored.state);
+    let last_recovery = facts.stored.and_then(|stored| stored.view.recoveries().last());
     match (record.unfinished.filter(|_| state.is_some()), last_recovery) {
         (Some(UnfinishedStep::SetAside { covered_by }), _) => {
             return Some(NextStep::SetAside { covered_by }.into());

@@ -81,7 +81,8 @@ impl ForcedRecovery {
     /// Returns whether the survivor's log contained `write`. The result is valid only for an acknowledged write from
     /// the history before the recovery.
     pub fn contains_write(&self, write: Option<LastWrite>) -> bool {
-        write.is_some_and(|write| write.entry.0 <= self.last_entry.0 && write.entry.1 <= self.last_entry.1)
+        let (last_term, last_index) = self.last_entry;
+        write.is_some_and(|LastWrite { entry: (term, index), .. }| term <= last_term && index <= last_index)
     }
 }
 
@@ -111,9 +112,12 @@ pub(super) fn relation<'a>(local: &ClusterView, other: &'a ClusterView) -> Relat
 /// derived from the flags, but each data directory also has a random incarnation. The clusters are unrelated if the
 /// views disagree about the incarnation of either reporting member, or of every member that both know.
 fn incarnations_differ(local: &ClusterView, other: &ClusterView) -> bool {
-    let [local_known, remote_known] =
-        [local, other].map(|it| it.peer_incarnations.iter().copied().chain([(it.member_id, it.incarnation)]));
-    let compare = |(id, number)| Some((id, remote_known.clone().find(|it| it.0 == id)?.1 == number));
+    let [local_known, remote_known] = [local, other]
+        .map(|view| view.peer_incarnations.iter().copied().chain([(view.member_id, view.incarnation)]));
+    let compare = |(id, incarnation): (u64, u64)| {
+        let (_, remote_incarnation) = remote_known.clone().find(|(remote_id, _)| *remote_id == id)?;
+        Some((id, remote_incarnation == incarnation))
+    };
     let (equal, different): (Vec<_>, Vec<_>) =
         local_known.filter_map(compare).partition(|(_, is_equal)| *is_equal);
     let is_decisive = |id| equal.is_empty() || id == local.member_id || id == other.member_id;
@@ -127,8 +131,8 @@ fn contradicts(view: &ClusterView, other: &ClusterView) -> bool {
     let has_missed_removal =
         view.removed.contains(&other.member_id) && !other.removed.contains(&other.member_id);
     let has_removed_view = other.removed.contains(&view.member_id) && !view.removed.contains(&view.member_id);
-    (other.member_id != 0 && view.has_no_record_of(other.member_id))
-        || (has_missed_removal && (other.is_confirmed() || has_removed_view))
+    let is_unknown_member = other.member_id != 0 && view.has_no_record_of(other.member_id);
+    is_unknown_member || (has_missed_removal && (other.is_confirmed() || has_removed_view))
 }
 
 /// Returns the first forced recovery in the history of `recovered` that is not in the history of `view`.

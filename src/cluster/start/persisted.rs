@@ -187,10 +187,12 @@ impl PersistedState {
     /// Records that the member with this view was removed. `new_id` must be random, and is the ID with which the
     /// process will rejoin.
     pub fn record_removal(&mut self, view: &ClusterView, new_id: u64) {
-        (self.chosen_id, self.removed_id, self.last_cluster) =
-            (new_id, Some(view.member_id), Some(view.cluster));
+        self.chosen_id = new_id;
+        self.removed_id = Some(view.member_id);
+        self.last_cluster = Some(view.cluster);
         self.last_peer_urls = view.members.iter().flat_map(|member| member.urls.clone()).collect();
-        (self.chosen_for_urls, self.member.fenced_by) = (Vec::new(), None);
+        self.chosen_for_urls = Vec::new();
+        self.member.fenced_by = None;
     }
 
     pub fn has_started_restore(&self) -> bool {
@@ -244,8 +246,9 @@ impl MemberRecord {
             revision,
             ..recovery
         });
-        (self.unfinished, self.was_force_refused, self.fenced_by) =
-            (Some(UnfinishedStep::Recover), false, None);
+        self.unfinished = Some(UnfinishedStep::Recover);
+        self.was_force_refused = false;
+        self.fenced_by = None;
         revision
     }
 

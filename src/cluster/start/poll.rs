@@ -62,9 +62,9 @@ pub(crate) async fn poll_peers(request: &PollRequest, service: Option<&Url>, tls
     };
     let path =
         &callback_url.as_ref().map_or(REPORT_PATH.to_owned(), |url| format!("{REPORT_PATH}?{}", query(url)));
-    let request = targets.into_iter().zip(responses.clone()).enumerate();
+    let polls = targets.into_iter().zip(responses.clone()).enumerate();
     let mut pending: FuturesUnordered<_> =
-        request
+        polls
             .map(|(number, (target, polled))| async move {
                 (number, fetch_report(target, path, &polled, tls).await)
             })
@@ -85,9 +85,8 @@ pub(crate) async fn poll_peers(request: &PollRequest, service: Option<&Url>, tls
         if let Some(members) = &mut awaited {
             members.remove(&response.url);
         }
-        if *poll_timeout != PollTimeout::Serving
-            && response.running_view().is_some_and(ClusterView::is_confirmed)
-        {
+        let shows_leader = response.running_view().is_some_and(ClusterView::is_confirmed);
+        if shows_leader && *poll_timeout != PollTimeout::Serving {
             deadline = deadline.min(Instant::now() + LEADER_GRACE);
         }
     }
@@ -100,8 +99,9 @@ pub(crate) async fn serving_voter(local: &ClusterView, tls: &Tls) -> Option<Stri
     let request = PollRequest { urls, polls_service: false, timeout: PollTimeout::Full, callback_url: None };
     let mut responses = poll_peers(&request, None, tls).await;
     responses.retain(|response| response.running_view().is_some_and(|view| view.cluster == local.cluster));
-    let present =
-        local.voters().filter(|voter| responses.iter().any(|it| voter.urls.contains(&it.url))).count();
+    let has_responded =
+        |voter: &&ListedMember| responses.iter().any(|response| voter.urls.contains(&response.url));
+    let present = local.voters().filter(has_responded).count();
     let is_majority = present > local.voters().count() / 2;
     let may_have_leader = |response: &PeerResponse| {
         response.running_view().is_some_and(|view| view.leader != Leadership::Absent)

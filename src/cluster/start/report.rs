@@ -197,31 +197,43 @@ pub(crate) struct PeerResponse {
     pub report: Result<MemberReport, String>,
 }
 
+/// The report of a process whose data directory holds a member, together with that member's view of its cluster.
+#[derive(Clone, Copy)]
+pub(super) struct ReportedMember<'a> {
+    pub report: &'a MemberReport,
+    pub view: &'a ClusterView,
+}
+
 impl MemberReport {
     /// Builds the report of a running member from its live `view`. `self` is the last report of the startup decision,
     /// which supplies the fields from the persisted state.
     pub fn running(mut self, mut view: ClusterView) -> Self {
         let stored = self.stored_view.take().unwrap_or_default();
         if let Some(entry) = view.member(view.member_id).filter(|_| view.has_data()) {
-            self.moved_to = Some(std::mem::replace(&mut self.urls, entry.urls.clone()))
-                .filter(|it| !entry.has_any_url(it));
-            let unnamed = view.members.iter_mut().filter(|it| it.id == view.member_id && it.name.is_empty());
+            let flag_urls = std::mem::replace(&mut self.urls, entry.urls.clone());
+            self.moved_to = Some(flag_urls).filter(|urls| !entry.has_any_url(urls));
+            let unnamed = view
+                .members
+                .iter_mut()
+                .filter(|listed| listed.id == view.member_id && listed.name.is_empty());
             unnamed.for_each(|entry| entry.name.clone_from(&self.name));
             view.code_salt = if view.last_entry == stored.last_entry { stored.code_salt } else { 0 };
-            (view.lineage, view.bootstrap_plan, view.resume_codes) =
-                (stored.lineage, stored.bootstrap_plan, stored.resume_codes);
+            view.lineage = stored.lineage;
+            view.bootstrap_plan = stored.bootstrap_plan;
+            view.resume_codes = stored.resume_codes;
             view.written_before = stored.written_before;
             match self.unopened_reason {
                 UnopenedReason::Fenced(_) => self.stored_view = Some(view),
                 _ => {
-                    (self.contents, self.unopened_reason) =
-                        (DirContents::Running(Box::new(view)), UnopenedReason::default())
+                    self.contents = DirContents::Running(Box::new(view));
+                    self.unopened_reason = UnopenedReason::default();
                 }
             }
         } else if view.removed.contains(&view.member_id) {
             self.contents = DirContents::Removed;
         } else {
-            (self.stored_view, self.unopened_reason) = (Some(stored), UnopenedReason::WithoutData);
+            self.stored_view = Some(stored);
+            self.unopened_reason = UnopenedReason::WithoutData;
         }
         self
     }
@@ -390,9 +402,9 @@ impl PeerResponse {
 
     /// Returns the report and the view of the member in the polled process's data directory, whether or not it is
     /// running.
-    pub fn report_and_view(&self) -> Option<(&MemberReport, &ClusterView)> {
+    pub(super) fn reported_member(&self) -> Option<ReportedMember<'_>> {
         let report = self.report.as_ref().ok()?;
-        Some((report, report.data_view()?))
+        Some(ReportedMember { report, view: report.data_view()? })
     }
 }
 

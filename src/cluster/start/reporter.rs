@@ -35,14 +35,16 @@ impl Reporter {
     }
 
     pub async fn local_view(&self) -> ClusterView {
-        let (leader, own) = (self.consensus.status().leader, self.identity.member);
+        let leader = self.consensus.status().leader;
+        let own = self.identity.member;
         let is_confirmed = leader != MemberId(0)
             && self.members.get(own).is_some()
             && matches!(
                 tokio::time::timeout(CONFIRM_TIMEOUT, self.consensus.read_barrier()).await,
                 Ok(Ok(_))
             );
-        let (members, stored) = (self.members.now(), stored_view(&self.identity, &self.known));
+        let members = self.members.now();
+        let stored = stored_view(&self.identity, &self.known);
         if !members.contains(own) && !members.is_removed(own) {
             return stored;
         }
@@ -80,12 +82,13 @@ impl Reporter {
 
     /// Returns the number of members if this member has its data, has a leader and is connected to every peer.
     pub fn settled(&self) -> Option<usize> {
-        let (members, own) = (self.members.now(), self.identity.member);
+        let members = self.members.now();
+        let own = self.identity.member;
         let is_connected =
             |id| MemberId(id) == own || self.consensus.progress().connections.since(MemberId(id)).is_some();
         let ids = [members.voters(), members.learners()].concat();
-        (self.has_leader() && members.contains(own) && ids.iter().copied().all(is_connected))
-            .then_some(ids.len())
+        let is_settled = self.has_leader() && members.contains(own) && ids.iter().copied().all(is_connected);
+        is_settled.then_some(ids.len())
     }
 }
 

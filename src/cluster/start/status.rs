@@ -65,8 +65,13 @@ impl Shared {
 #[derive(Default)]
 pub(crate) struct WaitLog {
     reason: String,
-    /// When the reason changed, and when it was last logged.
-    times: Option<(Instant, Instant)>,
+    times: Option<WaitTimes>,
+}
+
+#[derive(Clone, Copy)]
+struct WaitTimes {
+    changed_at: Instant,
+    logged_at: Instant,
 }
 
 impl StartStatus {
@@ -126,7 +131,9 @@ impl StartStatus {
 
     pub fn mark_serving(&self, revision: i64) {
         let mut shared = self.0.lock();
-        (shared.serves_clients, shared.reason, shared.revision) = (true, None, revision);
+        shared.serves_clients = true;
+        shared.reason = None;
+        shared.revision = revision;
         shared.show_in_systemd();
     }
 
@@ -135,7 +142,8 @@ impl StartStatus {
     pub fn record_revision(&self, revision: i64) -> Option<u64> {
         let mut shared = self.0.lock();
         if shared.serves_clients && shared.revision < revision {
-            (shared.revision, shared.written_at) = (revision, Some(unix_millis()));
+            shared.revision = revision;
+            shared.written_at = Some(unix_millis());
         }
         shared.written_at
     }
@@ -156,12 +164,13 @@ impl WaitLog {
     pub fn log(&mut self, reason: &str) -> Duration {
         let now = Instant::now();
         let since = match self.times.filter(|_| self.reason == reason) {
-            Some((since, logged)) if now < logged + REPEAT_AFTER => return now - since,
-            Some((since, _)) => since,
+            Some(times) if now < times.logged_at + REPEAT_AFTER => return now - times.changed_at,
+            Some(times) => times.changed_at,
             None => now,
         };
         tracing::warn!(reason, "waiting");
-        (self.reason, self.times) = (reason.to_owned(), Some((since, now)));
+        self.reason = reason.to_owned();
+        self.times = Some(WaitTimes { changed_at: since, logged_at: now });
         now - since
     }
 }

@@ -306,7 +306,8 @@ fn without_quorum(misplacement: &Wait) -> String {
 /// Returns the last-resort remedy in the message for `Wait::NoMajority`. `revision` is the survivor's revision, and
 /// `saved` is the backup's.
 pub(super) fn remedy_for_loss(survivor: &MemberReport, code: &str, revision: i64, saved: i64) -> String {
-    let (name, suffix) = (&survivor.name, if survivor.is_misplaced { MOVED_SUFFIX } else { "" });
+    let name = &survivor.name;
+    let suffix = if survivor.is_misplaced { MOVED_SUFFIX } else { "" };
     let flag = format!("with --continue-alone={code}{suffix}; writes that only they had are then lost");
     let force = match survivor.has_standby_flag {
         true => format!("start {name} without --standby and {flag} ({NO_PROMOTION})"),
@@ -346,10 +347,14 @@ pub(super) fn describe_side<'a>(
 ) -> String {
     let all: Vec<_> = peers.into_iter().chain([view]).collect();
     let latest = |time: fn(&ClusterView) -> Option<u64>| {
-        all.iter().filter_map(|it| i64::try_from(time(it)?).ok()?.checked_mul(1000)).max().map(format_time)
+        all.iter()
+            .filter_map(|member| i64::try_from(time(member)?).ok()?.checked_mul(1000))
+            .max()
+            .map(format_time)
     };
-    let bound = latest(|it| it.written_before).map(|time| format!(" before {time}")).unwrap_or_default();
-    let time = latest(|it| it.written_at).unwrap_or(format!("an unknown time{bound}"));
+    let bound =
+        latest(|member| member.written_before).map(|time| format!(" before {time}")).unwrap_or_default();
+    let time = latest(|member| member.written_at).unwrap_or(format!("an unknown time{bound}"));
     // A member without a leader may not have applied the end of its log.
     let revision = format!("{}{}", view.revision, if view.is_confirmed() { "" } else { " or later" });
     let keys = view.keys.map_or("unknown".to_owned(), |keys| keys.to_string());

@@ -16,6 +16,13 @@ use crate::cluster::start::report::{
 };
 use crate::cluster::start::waits::Wait;
 
+/// A process that has reported an empty data directory.
+struct EmptyMember<'a> {
+    report: &'a MemberReport,
+    chosen_id: u64,
+    plan: Option<&'a BootstrapPlan>,
+}
+
 pub(super) fn without_cluster(facts: &Facts<'_>) -> Verdict {
     let blockers = blockers(facts, facts.responses);
     let findings =
@@ -48,7 +55,7 @@ fn blockers(facts: &Facts<'_>, responses: &[PeerResponse]) -> Vec<String> {
             Some(member) => report.name == member.name && report.urls == member.urls,
             None => report.urls.contains(&url),
         };
-        if !empty_members(responses).any(|(report, ..)| is_expected(report)) {
+        if !empty_members(responses).any(|empty| is_expected(empty.report)) {
             let response = responses.iter().find(|response| response.url == url && !response.via_service);
             let finding = response
                 .map_or("has not been contacted yet".to_owned(), |response| describe(facts, response));
@@ -86,12 +93,13 @@ fn blockers(facts: &Facts<'_>, responses: &[PeerResponse]) -> Vec<String> {
 
 /// Publishes this member's bootstrap plan, and bootstraps once every initial member publishes the same plan.
 fn agree_on_plan(facts: &Facts<'_>, restore_point: Option<String>) -> Verdict {
-    let (mut members, mut plans) = (Vec::new(), Vec::new());
+    let mut members = Vec::new();
+    let mut plans = Vec::new();
     for ListedMember { name, urls, .. } in &facts.flags.initial_members {
-        let other =
-            empty_members(facts.responses).find(|(report, ..)| report.name == *name && report.urls == *urls);
+        let other = empty_members(facts.responses)
+            .find(|empty| empty.report.name == *name && empty.report.urls == *urls);
         let (id, plan) = match other {
-            Some((_, id, plan)) if *name != facts.flags.name => (id, plan.cloned()),
+            Some(other) if *name != facts.flags.name => (other.chosen_id, other.plan.cloned()),
             _ => (facts.persisted.chosen_id, facts.volatile.plan.clone()),
         };
         members.push(ListedMember { id, name: name.clone(), urls: urls.clone(), ..ListedMember::default() });
@@ -102,20 +110,20 @@ fn agree_on_plan(facts: &Facts<'_>, restore_point: Option<String>) -> Verdict {
         return NextStep::Repeat.after([Change::Plan(Some(plan))]);
     }
     let Some((name, other)) = plans.into_iter().find(|(_, other)| other.as_ref() != Some(&plan)) else {
-        let (token, members) = (Some(plan.token.clone()), plan.initial_members.clone());
         let lineage = Lineage {
-            token,
+            token: Some(plan.token.clone()),
             bootstrapped_at: facts.round.clock,
-            initial_members: members,
+            initial_members: plan.initial_members.clone(),
             recoveries: Vec::new(),
         };
         return NextStep::Bootstrap(plan.clone())
             .after([Change::BecomeMember(Some(lineage)), Change::Bootstrapped(plan)]);
     };
-    let list =
-        |plan: &BootstrapPlan| plan.initial_members.iter().map(|it| it.urls.clone()).collect::<Vec<_>>();
+    let member_urls = |plan: &BootstrapPlan| {
+        plan.initial_members.iter().map(|member| member.urls.clone()).collect::<Vec<_>>()
+    };
     let why = match other {
-        Some(other) if list(&other) != list(&plan) => {
+        Some(other) if member_urls(&other) != member_urls(&plan) => {
             "has a different --initial-cluster; use the same value on all members"
         }
         Some(other) if other.token != plan.token => {
@@ -134,16 +142,17 @@ fn describe(facts: &Facts<'_>, response: &PeerResponse) -> String {
         Ok(report) => report,
         Err(why) => return format!("does not respond ({why})"),
     };
-    let waits = matches!(report.unopened_reason, UnopenedReason::Misplaced | UnopenedReason::Fenced(_));
+    let awaits_operator =
+        matches!(report.unopened_reason, UnopenedReason::Misplaced | UnopenedReason::Fenced(_));
     let flag_match =
-        report.data_view().map(|view| (view.cluster, flag_match(facts, response, (report, view))));
+        response.reported_member().map(|other| (other.view.cluster, flag_match(facts, response, other)));
     match (&report.contents, flag_match) {
         (DirContents::Empty { .. }, _) => {
             format!("reaches {}, whose URL is {}", report.name, report.urls.join(","))
         }
         (DirContents::Removed, _) => "has the data of a removed member".to_owned(),
         _ if report.may_force => "has the data and is about to continue alone, so wait for it".to_owned(),
-        _ if waits => "has data and is waiting for an operator (see its log)".to_owned(),
+        _ if awaits_operator => "has data and is waiting for an operator (see its log)".to_owned(),
         (_, Some((cluster, FlagMatch::OtherToken(token)))) => format!(
             "belongs to cluster {cluster:x} with another token (to join that cluster, set \
              --initial-cluster-token to {token:?})"
@@ -162,13 +171,10 @@ fn describe(facts: &Facts<'_>, response: &PeerResponse) -> String {
     }
 }
 
-/// Returns the report, the chosen member ID and the bootstrap plan of each process whose data directory is empty.
-fn empty_members(
-    responses: &[PeerResponse],
-) -> impl Iterator<Item = (&MemberReport, u64, Option<&BootstrapPlan>)> {
+fn empty_members(responses: &[PeerResponse]) -> impl Iterator<Item = EmptyMember<'_>> {
     responses.iter().filter_map(|response| match &response.report {
         Ok(report @ MemberReport { contents: DirContents::Empty { id, plan, .. }, .. }) => {
-            Some((report, *id, plan.as_ref()))
+            Some(EmptyMember { report, chosen_id: *id, plan: plan.as_ref() })
         }
         _ => None,
     })

@@ -33,7 +33,7 @@ pub(super) fn repair_or_wait(facts: &MemberFacts<'_>) -> Verdict {
     // etcd and earlier releases report member ID 0 and no last log entry, so they are assumed to be recent enough.
     let has_entry = |view: &ClusterView| view.member_id == 0 || view.last_entry.1 >= needed_entry;
     let has_source = facts.confirmed_view.is_some()
-        || facts.peers.iter().filter_map(|(it, _)| it.running_view()).any(has_entry);
+        || facts.peers.iter().filter_map(|peer| peer.report.running_view()).any(has_entry);
     let is_early = facts.round.uptime < facts.flags.grace_period;
     match (part, facts.confirmed_view) {
         // A transient fault of shared storage may have stopped all members, so the data is reread if no leader appears.
@@ -70,12 +70,12 @@ pub(super) fn repair_or_wait(facts: &MemberFacts<'_>) -> Verdict {
 fn request_own_removal(facts: &MemberFacts<'_>, cause: String, confirmed: &ClusterView) -> Verdict {
     let id = facts.view.member_id;
     let is_listed_here = confirmed.member(id).is_some_and(|listed| listed.has_any_url(&facts.flags.urls));
+    let is_active_elsewhere =
+        facts.peers.iter().any(|peer| peer.view.member_id == id && peer.report.is_active());
     let request = NextStep::RequestChange(Box::new(confirmed.clone()), JoinRequest::Remove(id));
     if facts.volatile.has_duplicate {
         Wait::DuplicateProcess.into()
-    } else if !is_listed_here
-        || facts.peers.iter().any(|(report, view)| view.member_id == id && report.is_active())
-    {
+    } else if !is_listed_here || is_active_elsewhere {
         Wait::DamagedCopy(cause).into()
     } else if facts.persisted.member.requested_removal {
         request.into()
@@ -88,8 +88,13 @@ fn request_own_removal(facts: &MemberFacts<'_>, cause: String, confirmed: &Clust
 /// Records a repair and returns `start`, or returns a wait if the disk has needed too many repairs in the last day.
 fn throttle_repair(facts: &MemberFacts<'_>, cause: String, start: Verdict) -> Verdict {
     let clock = facts.round.clock;
-    let recent: Vec<_> =
-        facts.persisted.repair_times.iter().copied().filter(|it| it.abs_diff(clock) < DAY_MILLIS).collect();
+    let recent: Vec<_> = facts
+        .persisted
+        .repair_times
+        .iter()
+        .copied()
+        .filter(|time| time.abs_diff(clock) < DAY_MILLIS)
+        .collect();
     if let (Some(excess), Some(last)) = (recent.len().checked_sub(UNDELAYED_REPAIRS), recent.last()) {
         let minutes = DELAY_MINUTES[excess.min(DELAY_MINUTES.len() - 1)];
         if last.abs_diff(clock) < minutes * MINUTE_MILLIS {

@@ -8,7 +8,7 @@ use super::{Decider, VolatileState, placement};
 use crate::cluster::start::history::{Relation, relation};
 use crate::cluster::start::inputs::{DataState, LocalMember, RoundInput, StartFlags};
 use crate::cluster::start::persisted::{Damage, PersistedState};
-use crate::cluster::start::report::{ClusterView, ListedMember, MemberReport, PeerResponse};
+use crate::cluster::start::report::{ClusterView, ListedMember, MemberReport, PeerResponse, ReportedMember};
 use crate::cluster::start::waits::Wait;
 
 pub(super) struct Facts<'a> {
@@ -29,9 +29,9 @@ pub(super) struct MemberFacts<'a> {
     pub view: &'a ClusterView,
     pub state: DataState,
     /// The other processes that have responded and have the same history (committed log) as this member.
-    pub peers: Vec<(&'a MemberReport, &'a ClusterView)>,
+    pub peers: Vec<ReportedMember<'a>>,
     /// The processes that have a different history, but that clients could mistake for members of this cluster.
-    pub conflicts: Vec<(&'a MemberReport, &'a ClusterView)>,
+    pub conflicts: Vec<ReportedMember<'a>>,
     /// A view of this cluster that has a majority-confirmed leader and still lists this member. It comes from this
     /// member or from a peer.
     pub confirmed_view: Option<&'a ClusterView>,
@@ -63,38 +63,41 @@ impl<'a> Facts<'a> {
     /// Returns the reports of all processes that have responded, followed by this process's own report.
     pub fn reports(&self) -> Vec<&MemberReport> {
         let reports = self.responses.iter().filter_map(|response| response.report.as_ref().ok());
-        reports.filter(|it| it.run_id != self.report.run_id).chain([&self.report]).collect()
+        reports.filter(|report| report.run_id != self.report.run_id).chain([&self.report]).collect()
     }
 }
 
 impl<'a> MemberFacts<'a> {
     pub fn new(decider: &'a Decider, local: &'a LocalMember, mut common: Facts<'a>) -> Self {
-        let (view, state, mut peers, mut conflicts) = (&local.view, local.state, Vec::new(), Vec::new());
+        let view = &local.view;
+        let mut peers: Vec<ReportedMember<'a>> = Vec::new();
+        let mut conflicts = Vec::new();
         for response in common.responses {
-            match response.report_and_view().filter(|(report, _)| report.run_id != decider.run_id) {
-                Some(data) if relation(view, data.1) == Relation::Same => peers.push(data),
-                Some(data) if is_in_conflict(common.flags, view, response, data) => conflicts.push(data),
+            match response.reported_member().filter(|other| other.report.run_id != decider.run_id) {
+                Some(other) if relation(view, other.view) == Relation::Same => peers.push(other),
+                Some(other) if is_in_conflict(common.flags, view, response, other) => conflicts.push(other),
                 _ => {}
             }
         }
-        let running =
-            peers.iter().filter_map(|(it, _)| it.running_view()).filter(|it| !it.has_dropped(view.member_id));
-        let confirmed = [view].into_iter().chain(running).find(|it| it.is_confirmed());
+        let running_views = peers
+            .iter()
+            .filter_map(|peer| peer.report.running_view())
+            .filter(|running| !running.has_dropped(view.member_id));
+        let confirmed = [view].into_iter().chain(running_views).find(|candidate| candidate.is_confirmed());
         let misplacement = placement::misplacement(&common, local, &peers, confirmed);
         common.report = decider.report_with(misplacement.is_some());
-        let resume_codes = peers.iter().flat_map(|(_, peer)| &peer.resume_codes).chain(&view.resume_codes);
+        let resume_codes = peers.iter().flat_map(|peer| &peer.view.resume_codes).chain(&view.resume_codes);
         let resume_codes = resume_codes.copied().chain(common.flags.resume_code).collect();
-        let (damage, recovery_code) = (decider.damage(), decider.unspent_code());
         Self {
             common,
             view,
-            state,
+            state: local.state,
             peers,
             conflicts,
             confirmed_view: confirmed,
             misplacement,
-            damage,
-            recovery_code,
+            damage: decider.damage(),
+            recovery_code: decider.unspent_code(),
             resume_codes,
         }
     }
@@ -103,12 +106,18 @@ impl<'a> MemberFacts<'a> {
         self.state == DataState::Running
     }
 
+    /// Returns the views of the other processes that have responded and have the same history as this member.
+    pub fn peer_views(&self) -> impl Iterator<Item = &ClusterView> {
+        self.peers.iter().map(|peer| peer.view)
+    }
+
     /// Returns whether a majority of the voters known to this member have its history and satisfy `test`. This member
     /// counts if it is a voter.
     pub fn is_majority(&self, test: impl Fn(&MemberReport, &ClusterView) -> bool) -> bool {
         let passes = |voter: &&ListedMember| {
-            let mut all = self.peers.iter().copied().chain([(&self.report, self.view)]);
-            all.any(|(report, view)| report.holds_member(voter) && test(report, view))
+            let local = ReportedMember { report: &self.report, view: self.view };
+            let mut all = self.peers.iter().copied().chain([local]);
+            all.any(|member| member.report.holds_member(voter) && test(member.report, member.view))
         };
         self.view.voters().filter(passes).count() > self.view.voters().count() / 2
     }
@@ -128,15 +137,17 @@ fn is_in_conflict(
     flags: &StartFlags,
     local: &ClusterView,
     response: &PeerResponse,
-    (report, other): (&MemberReport, &ClusterView),
+    ReportedMember { report, view: other }: ReportedMember<'_>,
 ) -> bool {
-    let (here, there) = (flags.urls.as_slice(), report.advertised_urls());
+    let local_urls = flags.urls.as_slice();
+    let remote_urls = report.advertised_urls();
     let has = |members: &[ListedMember], urls| members.iter().any(|member| member.has_any_url(urls));
-    let list_each_other = has(&flags.initial_members, there) && has(&report.initial_members, here);
+    let list_each_other =
+        has(&flags.initial_members, remote_urls) && has(&report.initial_members, local_urls);
     let is_fork = relation(local, other) != Relation::Unrelated && local.drill_count() == other.drill_count();
     let has_same_service = report.service.is_some() && report.service == flags.service;
     // A process that does not advertise the polled URL was reached only through a stale DNS record.
-    let is_intended_target = response.via_service || there.contains(&response.url);
-    let shares_member_url = has(&local.members, there) || has(&other.members, here);
+    let is_intended_target = response.via_service || remote_urls.contains(&response.url);
+    let shares_member_url = has(&local.members, remote_urls) || has(&other.members, local_urls);
     shares_member_url || list_each_other || (is_intended_target && (is_fork || has_same_service))
 }

@@ -25,8 +25,9 @@ const EMPTY_MEMBER_BYTES: u64 = 96 << 20;
 /// Decides the next step towards joining the cluster. `view` is the most trustworthy view among the responses.
 pub(super) fn join(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
     let responses = facts.responses;
-    let views =
-        || responses.iter().filter_map(PeerResponse::running_view).filter(|it| it.cluster == view.cluster);
+    let views = || {
+        responses.iter().filter_map(PeerResponse::running_view).filter(|other| other.cluster == view.cluster)
+    };
     let is_used = |id: u64| {
         views().any(|view| {
             let has_name = view.member(id).is_some_and(|member| !member.name.is_empty());
@@ -40,18 +41,21 @@ pub(super) fn join(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
     let existing = view.members.iter().find(|member| member.has_any_url(&facts.flags.urls));
     // A standby must neither replace a voter nor become one. The exception is a second voter that was added by mistake
     // and has never started: the cluster has lost its quorum, and only starting that voter restores it.
+    let is_unstarted_second_voter = |voter: &ListedMember| !is_used(voter.id) && view.voters().count() == 2;
     if let Some(voter) = existing.filter(|member| facts.flags.is_standby && !member.is_learner)
-        && (is_used(voter.id) || view.voters().count() != 2)
+        && !is_unstarted_second_voter(voter)
     {
         return Wait::StandbyIsVoter(voter.id).into();
     }
     // Adopt a listed ID that has never been used. Either an operator has added this member, or its data directory was
     // lost before it sent its first raft message.
+    let is_new_id = |id: u64| facts.persisted.chosen_id != id && facts.persisted.removed_id != Some(id);
+    let have_other_voters_responded =
+        |id: u64| view.voters().all(|voter| voter.id == id || has_responded(voter, view, responses));
     if let Some(unused) = existing.filter(|member| member.urls == facts.flags.urls && !is_used(member.id))
         && (is_wanted || !unused.is_learner)
-        && facts.persisted.chosen_id != unused.id
-        && facts.persisted.removed_id != Some(unused.id)
-        && view.voters().all(|voter| voter.id == unused.id || has_responded(voter, view, responses))
+        && is_new_id(unused.id)
+        && have_other_voters_responded(unused.id)
     {
         return NextStep::Repeat.after([Change::ChosenId(unused.id)]);
     }
@@ -79,9 +83,10 @@ fn without_leader(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
     let Majority::Missing(loss) = majority(view, &facts.reports()) else { return Wait::Electing.into() };
     // Do not advise failing over to the standby: that would keep the writes that the requested point-in-time restore is
     // meant to undo.
-    let standby = loss.survivor.filter(|(report, _)| report.has_standby_flag && facts.flags.accepts_restore);
+    let standby =
+        loss.survivor.filter(|survivor| survivor.report.has_standby_flag && facts.flags.accepts_restore);
     match (standby, facts.round.backup_end) {
-        (Some((standby, _)), _) => Wait::StandbyBlocksRestore(standby.name.clone()).into(),
+        (Some(standby), _) => Wait::StandbyBlocksRestore(standby.report.name.clone()).into(),
         (None, Some(backup)) => loss.advice(backup).into(),
         (None, None) => NextStep::ReadBackupEnd(view.cluster).into(),
     }
@@ -114,7 +119,8 @@ fn why_not_admitted(facts: &Facts<'_>, view: &ClusterView, existing: Option<&Lis
 /// own. Neither is a forced recovery, because a copy of the whole cluster can reach the same terms and indexes with
 /// different writes.
 fn set_aside(facts: &Facts<'_>, local: &LocalMember, view: &ClusterView) -> Verdict {
-    let (record, id) = (&facts.persisted.member, local.view.member_id);
+    let record = &facts.persisted.member;
+    let id = local.view.member_id;
     let is_covered = match relation(&local.view, view) {
         Relation::Same if record.requested_removal || local.view.removed.contains(&id) => {
             view.removed.contains(&id)
@@ -134,9 +140,9 @@ fn become_member(facts: &Facts<'_>, view: &ClusterView, plan: Option<&BootstrapP
     let plan =
         plan.filter(|plan| plan.initial_members.iter().any(|member| member.id == facts.persisted.chosen_id));
     let change = Change::BecomeMember(view.lineage.clone());
-    match plan.filter(|plan| {
-        facts.persisted.removed_id.is_none() && (plan.restore_point.is_none() || !view.is_confirmed())
-    }) {
+    let was_removed = facts.persisted.removed_id.is_some();
+    let needs_snapshot = |plan: &BootstrapPlan| plan.restore_point.is_some() && view.is_confirmed();
+    match plan.filter(|plan| !was_removed && !needs_snapshot(plan)) {
         Some(plan) => NextStep::Bootstrap(plan.clone()).after([change, Change::Bootstrapped(plan.clone())]),
         None => NextStep::Join(Box::new(view.clone()))
             .after([change, Change::ResumeCodes(view.resume_codes.clone())]),
@@ -162,29 +168,31 @@ fn add_learner(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
         };
         facts.responses.iter().any(|response| response.report.as_ref().is_ok_and(is_its_report))
     };
-    let unresponsive =
-        learners.iter().filter(|it| !has_responded(it, view, facts.responses) && !is_starting(it));
+    let unresponsive = learners
+        .iter()
+        .filter(|learner| !has_responded(learner, view, facts.responses) && !is_starting(learner));
     let since = |id| facts.volatile.unresponsive_since.get(&id).copied().unwrap_or(facts.round.uptime);
     let unresponsive: BTreeMap<_, _> = unresponsive.map(|learner| (learner.id, since(learner.id))).collect();
+    let names: Vec<_> = learners.iter().map(|learner| learner.label()).collect();
     // Removing an unresponsive learner is safe, because it has no vote. The leader refuses the removal if it can still
     // reach the learner.
-    let names: Vec<_> = learners.iter().map(|learner| learner.label()).collect();
-    let step =
-        match unresponsive.iter().find(|(_, since)| facts.round.uptime >= **since + facts.flags.grace_period)
-        {
-            Some((id, _)) => request(JoinRequest::Remove(*id)),
-            None => NextStep::Wait(Wait::TooManyLearners {
-                names: names.join(" or "),
-                id: learners.first().map_or(0, |learner| learner.id),
-            }),
-        };
+    let overdue =
+        unresponsive.iter().find(|(_, since)| facts.round.uptime >= **since + facts.flags.grace_period);
+    let step = match overdue {
+        Some((id, _)) => request(JoinRequest::Remove(*id)),
+        None => NextStep::Wait(Wait::TooManyLearners {
+            names: names.join(" or "),
+            id: learners.first().map_or(0, |learner| learner.id),
+        }),
+    };
     step.after([Change::UnresponsiveSince(unresponsive)])
 }
 
 fn has_responded(member: &ListedMember, view: &ClusterView, responses: &[PeerResponse]) -> bool {
     let mut reports = responses.iter().filter_map(|response| response.report.as_ref().ok());
     reports.any(|report| {
-        report.holds_member(member) && report.running_view().is_some_and(|it| it.cluster == view.cluster)
+        report.holds_member(member)
+            && report.running_view().is_some_and(|running| running.cluster == view.cluster)
     })
 }
 
@@ -208,7 +216,8 @@ fn ensure_space(view: &ClusterView, space: &DiskSpace) -> Option<NextStep> {
         dir.covered_by == Some(view.history_id()) && view.is_confirmed() && view.has_dropped(dir.member)
     });
     let covered: Vec<_> = covered.collect();
-    if covered.len() > if is_short { 0 } else { KEPT_SET_ASIDE_DIRS } {
+    let dirs_to_keep = if is_short { 0 } else { KEPT_SET_ASIDE_DIRS };
+    if covered.len() > dirs_to_keep {
         return Some(NextStep::DeleteSetAside(covered[0].member));
     }
     let remedy = |dir: u64| {

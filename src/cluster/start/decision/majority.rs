@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use crate::cluster::start::history::{Relation, relation};
 use crate::cluster::start::inputs::BackupEnd;
 use crate::cluster::start::report::{
-    ClusterView, DirContents, ListedMember, MemberReport, UnopenedReason, digest,
+    ClusterView, DirContents, ListedMember, MemberReport, ReportedMember, UnopenedReason, digest,
 };
 use crate::cluster::start::waits::{Wait, remedy_for_loss};
 
@@ -23,7 +23,7 @@ pub(super) struct QuorumLoss<'a> {
     missing: Vec<String>,
     /// The member with the newest log, which can be recovered with `--continue-alone`. A standby is chosen only if no
     /// voter has an equally new log. Every member that sees the same reports picks the same survivor.
-    pub survivor: Option<(&'a MemberReport, &'a ClusterView)>,
+    pub survivor: Option<ReportedMember<'a>>,
     /// A member that is still opening its data, or is fenced. It may still vote, so no recovery code is offered while
     /// there is one.
     pub undecided: Option<&'a MemberReport>,
@@ -40,20 +40,22 @@ pub(super) fn recovery_code(name: &str, view: &ClusterView) -> String {
 /// Checks whether the cluster in `known` has a quorum. `reports` must include this process's own report.
 pub(super) fn majority<'a>(known: &'a ClusterView, reports: &[&'a MemberReport]) -> Majority<'a> {
     let is_same_history = |view: &ClusterView| relation(known, view) == Relation::Same;
-    let peers: Vec<_> = reports
+    let peers: Vec<ReportedMember<'a>> = reports
         .iter()
-        .filter_map(|it| Some((*it, it.data_view().filter(|view| is_same_history(view))?)))
+        .filter_map(|&report| Some(ReportedMember { report, view: report.data_view()? }))
+        .filter(|peer| is_same_history(peer.view))
         .collect();
-    if let Some((_, view)) = peers.iter().find(|(_, view)| view.is_confirmed()) {
-        return Majority::HasLeader(view);
+    if let Some(peer) = peers.iter().find(|peer| peer.view.is_confirmed()) {
+        return Majority::HasLeader(peer.view);
     }
-    let survivor = peers.iter().copied().filter(|(_, view)| view.has_data()).max_by_key(|(report, view)| {
+    let candidates = peers.iter().copied().filter(|peer| peer.view.has_data());
+    let survivor = candidates.max_by_key(|&ReportedMember { report, view }| {
         let suitability = (report.unopened_reason != UnopenedReason::Misplaced, !report.has_standby_flag);
         (view.last_entry, report.may_force, suitability, Reverse(&report.name))
     });
-    let newest = survivor.map_or(known, |(_, view)| view);
+    let newest = survivor.map_or(known, |survivor| survivor.view);
     let is_present = |voter: &ListedMember| {
-        peers.iter().any(|(report, view)| {
+        peers.iter().any(|ReportedMember { report, view }| {
             report.holds_member(voter)
                 && report.is_active()
                 && !report.is_opening()
@@ -67,21 +69,24 @@ pub(super) fn majority<'a>(known: &'a ClusterView, reports: &[&'a MemberReport])
     let mut missing: Vec<_> =
         missing.into_iter().map(|voter| describe_missing(voter, &peers, reports)).collect();
     missing.sort_unstable();
-    let is_undecided =
-        |it: &MemberReport| it.is_opening() || matches!(it.unopened_reason, UnopenedReason::Fenced(_));
-    let undecided =
-        reports.iter().copied().find(|it| is_undecided(it) && it.data_view().is_none_or(is_same_history));
+    let is_undecided = |report: &MemberReport| {
+        report.is_opening() || matches!(report.unopened_reason, UnopenedReason::Fenced(_))
+    };
+    let undecided = reports
+        .iter()
+        .copied()
+        .find(|report| is_undecided(report) && report.data_view().is_none_or(is_same_history));
     Majority::Missing(QuorumLoss { missing, survivor, undecided })
 }
 
 impl QuorumLoss<'_> {
     pub fn advice(&self, backup: BackupEnd) -> Wait {
         let missing = self.missing.join(", ");
-        match (self.undecided.map(|it| (it.name.clone(), &it.unopened_reason)), self.survivor) {
+        match (self.undecided.map(|report| (report.name.clone(), &report.unopened_reason)), self.survivor) {
             (Some((name, UnopenedReason::Fenced(_))), _) => Wait::PeerFenced { missing, name },
             (Some((name, _)), _) => Wait::PeerOpening { missing, name },
             (None, None) => Wait::NoSurvivor(missing),
-            (None, Some((report, view))) => {
+            (None, Some(ReportedMember { report, view })) => {
                 let code = recovery_code(&report.name, view);
                 Wait::NoMajority {
                     missing,
@@ -92,17 +97,15 @@ impl QuorumLoss<'_> {
     }
 }
 
-fn describe_missing(
-    voter: &ListedMember,
-    peers: &[(&MemberReport, &ClusterView)],
-    reports: &[&MemberReport],
-) -> String {
+fn describe_missing(voter: &ListedMember, peers: &[ReportedMember<'_>], reports: &[&MemberReport]) -> String {
     let holder = peers
         .iter()
-        .find(|(_, view)| view.member_id == voter.id)
-        .map(|(it, _)| (&it.unopened_reason, &it.urls));
-    let at_url =
-        reports.iter().find(|it| voter.has_any_url(&it.urls)).map(|it| (&it.contents, it.data_view()));
+        .find(|peer| peer.view.member_id == voter.id)
+        .map(|peer| (&peer.report.unopened_reason, &peer.report.urls));
+    let at_url = reports
+        .iter()
+        .find(|report| voter.has_any_url(&report.urls))
+        .map(|report| (&report.contents, report.data_view()));
     let why = match (holder, at_url) {
         (Some((UnopenedReason::Misplaced, at)), _) => {
             &format!("has its data at {}, which is not its registered URL", at.join(" "))

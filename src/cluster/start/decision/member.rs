@@ -6,7 +6,7 @@ use super::joining::lacks_space;
 use super::verdict::{Change, Verdict};
 use super::{NextStep, damage, placement, split_brain, survivor};
 use crate::cluster::start::inputs::DataState;
-use crate::cluster::start::report::{ClusterView, ListedMember, UnopenedReason};
+use crate::cluster::start::report::{ClusterView, ListedMember, ReportedMember, UnopenedReason};
 
 type Rule = fn(&MemberFacts<'_>) -> Verdict;
 
@@ -48,7 +48,8 @@ pub(super) fn leave(facts: &MemberFacts<'_>, successors: &[ListedMember]) -> Ver
     if facts.misplacement.is_some() {
         // A directory that is registered at other URLs may come from any cluster, so only the flags decide which
         // cluster to join.
-        (persisted.last_cluster, persisted.last_peer_urls) = Default::default();
+        persisted.last_cluster = None;
+        persisted.last_peer_urls.clear();
     }
     let warning = "this member was removed, and is waiting to rejoin a cluster".to_owned();
     NextStep::Stop.after([
@@ -62,17 +63,19 @@ pub(super) fn leave(facts: &MemberFacts<'_>, successors: &[ListedMember]) -> Ver
 /// contacted this one and were not polled yet, all members of conflicting clusters, and members that joined while this
 /// one was down.
 fn choose_urls_to_poll(facts: &MemberFacts<'_>) -> Verdict {
-    let is_pending =
-        |url: &&String| facts.flags.may_poll(url) && facts.responses.iter().all(|it| it.url != **url);
-    let mut members: Vec<_> = facts.conflicts.iter().flat_map(|(_, conflict)| &conflict.members).collect();
-    for (report, peer) in &facts.peers {
+    let is_pending = |url: &&String| {
+        facts.flags.may_poll(url) && facts.responses.iter().all(|response| response.url != **url)
+    };
+    let mut members: Vec<_> = facts.conflicts.iter().flat_map(|other| &other.view.members).collect();
+    for ReportedMember { report, view } in &facts.peers {
         if let UnopenedReason::Fenced(conflict) = &report.unopened_reason {
             members.extend(&conflict.members);
         }
-        members
-            .extend(peer.members.iter().filter(|it| facts.confirmed_view.is_none() && !facts.view.lists(it)));
+        if facts.confirmed_view.is_none() {
+            members.extend(view.members.iter().filter(|member| !facts.view.lists(member)));
+        }
     }
-    let conflict_urls = facts.conflicts.iter().flat_map(|(report, _)| report.advertised_urls());
+    let conflict_urls = facts.conflicts.iter().flat_map(|other| other.report.advertised_urls());
     let urls = facts.volatile.callers.iter().filter(is_pending).chain(conflict_urls);
     let urls = urls.chain(members.into_iter().flat_map(|member| &member.urls));
     Verdict::pass().with([Change::Callers(urls.cloned().collect())])
@@ -85,15 +88,14 @@ fn serve_without_auto(facts: &MemberFacts<'_>) -> Verdict {
 
 fn learn_from_peers(facts: &MemberFacts<'_>) -> Verdict {
     let local = facts.view;
-    let accepting =
-        || facts.peers.iter().map(|(_, peer)| peer).filter(|it| it.member(local.member_id).is_some());
+    let accepting = || facts.peer_views().filter(|peer| peer.member(local.member_id).is_some());
     let trusted = accepting().flat_map(|peer| &peer.members).map(|member| member.id).collect();
     let votes = accepting().flat_map(|peer| &peer.votes).filter(|(id, _)| *id == local.member_id);
     let vote_term = votes.map(|(_, term)| *term).fold(facts.volatile.witnessed_vote_term, u64::max);
     // A member that joined with an earlier release or outside auto mode has no lineage (the record of its cluster's
     // token and forced recoveries). It adopts that of a peer with the same confirmed leader.
-    let mut sources =
-        accepting().filter(|it| local.lineage.is_none() && local.is_confirmed() && it.leader == local.leader);
+    let may_adopt_lineage = local.lineage.is_none() && local.is_confirmed();
+    let mut sources = accepting().filter(|peer| may_adopt_lineage && peer.leader == local.leader);
     Verdict::pass()
         .with([Change::Trusted(trusted), Change::WitnessedVote(vote_term)])
         .with([
@@ -110,10 +112,8 @@ fn leave_if_removed(facts: &MemberFacts<'_>) -> Verdict {
     // Ignore a removal that only a leaderless learner has applied. The voters may not know that it is committed, and
     // may need this member in order to find out.
     let has_removed = |peer: &ClusterView| {
-        peer.removed.contains(&local.member_id)
-            && (peer.member_id == 0
-                || peer.is_confirmed()
-                || peer.voters().any(|voter| voter.id == peer.member_id))
+        let is_voter = peer.voters().any(|voter| voter.id == peer.member_id);
+        peer.removed.contains(&local.member_id) && (peer.member_id == 0 || peer.is_confirmed() || is_voter)
     };
     // A member that went through a forced recovery also reports all its former peers as removed. Only the lineages,
     // which record such recoveries, rule that out. Without them, this member believes a removal only if it requested
@@ -121,10 +121,10 @@ fn leave_if_removed(facts: &MemberFacts<'_>) -> Verdict {
     let is_credible = |peer: &ClusterView| {
         facts.persisted.member.requested_removal || (local.lineage.is_some() && peer.lineage.is_some())
     };
-    let is_proven = facts.peers.iter().any(|(_, peer)| has_removed(peer) && is_credible(peer))
+    let is_proven = facts.peer_views().any(|peer| has_removed(peer) && is_credible(peer))
         || facts.is_majority(|_, peer| has_removed(peer));
     let has_majority = facts.confirmed_view.is_some()
-        || facts.is_majority(|report, it| report.is_active() && !it.has_dropped(local.member_id));
+        || facts.is_majority(|report, view| report.is_active() && !view.has_dropped(local.member_id));
     // A learner that has no space for its first snapshot would occupy the learner slot and keep other members from
     // joining.
     let is_stuck = facts.is_running()
@@ -140,10 +140,10 @@ fn leave_if_removed(facts: &MemberFacts<'_>) -> Verdict {
 /// Requests a read of the WAL and the store if the metadata files are not enough to decide. They suffice for an
 /// ordinary restart, but checking or offering a recovery code requires the last log entry.
 fn inspect_if_in_doubt(facts: &MemberFacts<'_>) -> Verdict {
-    // A sole voter that does not know one of its responding peers may be an old copy of the data directory. Its WAL
-    // shows whether it is.
+    // A member that lists at most one other member may be a sole voter. If it does not know one of its responding
+    // peers, it may be an old copy of the data directory. Its WAL shows whether it is.
     let is_unknown = |peer: &ClusterView| peer.member_id != 0 && facts.view.member(peer.member_id).is_none();
-    let may_be_old_copy = facts.view.members.len() <= 2 && facts.peers.iter().any(|(_, it)| is_unknown(it));
+    let may_be_old_copy = facts.view.members.len() <= 2 && facts.peer_views().any(is_unknown);
     let has_doubt = may_be_old_copy || facts.misplacement.is_some() || facts.recovery_code.is_some();
     if facts.state == DataState::MetadataOnly && has_doubt {
         NextStep::Inspect.into()

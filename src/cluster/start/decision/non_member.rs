@@ -8,7 +8,7 @@ use super::facts::Facts;
 use super::verdict::{Change, Verdict};
 use super::{bootstrap, joining};
 use crate::cluster::start::history::{Relation, relation};
-use crate::cluster::start::report::{ClusterView, MemberReport, PeerResponse};
+use crate::cluster::start::report::{ClusterView, PeerResponse, ReportedMember};
 use crate::cluster::start::waits::{Wait, labels};
 
 const DEFAULT_TOKEN: &str = "etcd-cluster";
@@ -43,30 +43,33 @@ pub(super) fn decide(facts: &Facts<'_>) -> Verdict {
 /// cluster only connects because one of its members once had this address.
 fn callers(facts: &Facts<'_>) -> Vec<String> {
     let is_unrelated = |response: &PeerResponse| {
-        response.report_and_view().is_some_and(|it| {
-            !matches!(flag_match(facts, response, it), FlagMatch::Intended | FlagMatch::Partial)
+        response.reported_member().is_some_and(|other| {
+            !matches!(flag_match(facts, response, other), FlagMatch::Intended | FlagMatch::Partial)
         })
     };
-    let is_relevant = |url: &&String| !facts.responses.iter().any(|it| it.url == **url && is_unrelated(it));
+    let is_relevant = |url: &&String| {
+        !facts.responses.iter().any(|response| response.url == **url && is_unrelated(response))
+    };
     facts.volatile.callers.iter().filter(is_relevant).cloned().collect()
 }
 
 fn choose_cluster(facts: &Facts<'_>) -> Verdict {
-    let running = facts
-        .responses
-        .iter()
-        .filter_map(|it| Some((it.running_view()?, flag_match(facts, it, it.report_and_view()?))));
+    let running = facts.responses.iter().filter_map(|response| {
+        let view = response.running_view()?;
+        Some((view, flag_match(facts, response, response.reported_member()?)))
+    });
     let running: Vec<_> = running.collect();
     let intended = || running.iter().filter(|(_, flag_match)| *flag_match == FlagMatch::Intended);
     let is_intended = |view: &ClusterView| {
-        intended().any(|(it, _)| (it.cluster, it.drill_count()) == (view.cluster, view.drill_count()))
+        intended()
+            .any(|(other, _)| other.cluster == view.cluster && other.drill_count() == view.drill_count())
     };
     let views: Vec<_> = running.iter().map(|(view, _)| *view).filter(|view| is_intended(view)).collect();
     let Some(view) = views.iter().copied().max_by_key(|view| (view.leader, view.last_entry)) else {
         return bootstrap::without_cluster(facts);
     };
-    let is_conflict = |it: &ClusterView| {
-        relation(view, it) != Relation::Same && (it.is_confirmed() || !view.is_confirmed())
+    let is_conflict = |other: &ClusterView| {
+        relation(view, other) != Relation::Same && (other.is_confirmed() || !view.is_confirmed())
     };
     if let Some(conflict) = views.iter().find(|other| is_conflict(other)) {
         let wait = Wait::TwoClusters(labels(&view.members), labels(&conflict.members));
@@ -85,7 +88,7 @@ fn choose_cluster(facts: &Facts<'_>) -> Verdict {
 pub(super) fn flag_match(
     facts: &Facts<'_>,
     response: &PeerResponse,
-    (report, view): (&MemberReport, &ClusterView),
+    ReportedMember { report, view }: ReportedMember<'_>,
 ) -> FlagMatch {
     let flags = &facts.flags;
     let listed = || flags.initial_members.iter().filter(|initial| view.lists(initial));
@@ -124,14 +127,16 @@ pub(super) fn flag_match(
 /// may serve at other URLs than its registered ones, but a member that joined could not reach it.
 fn unreachable_voter(view: &ClusterView, responses: &[PeerResponse]) -> Option<Wait> {
     let mut reports = responses.iter().filter_map(|response| response.report.as_ref().ok());
-    let moved = reports.find(|it| {
-        it.moved_to.is_some() && it.running_view().is_some_and(|it| it.member_id == view.member_id)
+    let moved = reports.find(|report| {
+        report.moved_to.is_some()
+            && report.running_view().is_some_and(|running| running.member_id == view.member_id)
     })?;
     let is_reached = |response: &PeerResponse| {
         moved.urls.contains(&response.url)
-            && response.report.as_ref().is_ok_and(|it| it.run_id == moved.run_id)
+            && response.report.as_ref().is_ok_and(|report| report.run_id == moved.run_id)
     };
-    (view.voters().count() == 1 && !responses.iter().any(is_reached)).then(|| Wait::UnreachableVoter {
+    let is_unreachable = view.voters().count() == 1 && !responses.iter().any(is_reached);
+    is_unreachable.then(|| Wait::UnreachableVoter {
         name: moved.name.clone(),
         listed: moved.urls.join(","),
         id: view.member_id,

@@ -6,7 +6,7 @@ use super::facts::{Facts, MemberFacts};
 use super::verdict::Verdict;
 use super::{NextStep, PEER_CONTACT_WINDOW};
 use crate::cluster::start::inputs::{DataState, LocalMember, StartFlags};
-use crate::cluster::start::report::{ClusterView, ListedMember, MemberReport, PeerResponse};
+use crate::cluster::start::report::{ClusterView, ListedMember, PeerResponse, ReportedMember};
 use crate::cluster::start::waits::Wait;
 
 /// Returns the stored membership entry of a member that is about to start at peer URLs other than its registered ones.
@@ -24,24 +24,30 @@ pub(super) fn entry_if_moved<'a>(flags: &StartFlags, local: &'a LocalMember) -> 
 pub(super) fn misplacement(
     facts: &Facts<'_>,
     local: &LocalMember,
-    peers: &[(&MemberReport, &ClusterView)],
+    peers: &[ReportedMember<'_>],
     confirmed: Option<&ClusterView>,
 ) -> Option<Wait> {
-    let (flags, id) = (facts.flags, local.view.member_id);
+    let flags = facts.flags;
+    let id = local.view.member_id;
     let stored = entry_if_moved(flags, local)?;
     // An operator may have run `etcdctl member update` while this member was down.
-    let lists_here = |view: &ClusterView| view.member(id).is_some_and(|it| it.has_any_url(&flags.urls));
-    let is_updated = confirmed.map_or_else(|| peers.iter().any(|(_, view)| lists_here(view)), lists_here);
+    let lists_here =
+        |view: &ClusterView| view.member(id).is_some_and(|listed| listed.has_any_url(&flags.urls));
+    let is_updated = confirmed.map_or_else(|| peers.iter().any(|peer| lists_here(peer.view)), lists_here);
     let reaches_this_process = |response: &PeerResponse| {
         stored.urls.contains(&response.url)
-            && response.report.as_ref().is_ok_and(|it| it.run_id == facts.report.run_id)
+            && response.report.as_ref().is_ok_and(|report| report.run_id == facts.report.run_id)
     };
-    if is_updated || (stored.name == flags.name && facts.responses.iter().any(reaches_this_process)) {
+    let is_reachable_at_old_url =
+        stored.name == flags.name && facts.responses.iter().any(reaches_this_process);
+    if is_updated || is_reachable_at_old_url {
         return None;
     }
-    let (old_urls, urls) = (stored.urls.join(","), flags.urls.join(","));
+    let old_urls = stored.urls.join(",");
+    let urls = flags.urls.join(",");
     let found = format!("{:?} at {old_urls}, but the flags specify {:?} at {urls}", stored.name, flags.name);
-    Some(if peers.iter().any(|(report, view)| view.member_id == id && report.is_active()) {
+    let is_active_elsewhere = peers.iter().any(|peer| peer.view.member_id == id && peer.report.is_active());
+    Some(if is_active_elsewhere {
         Wait::ClonedVolume(found)
     } else if stored.name == flags.name {
         Wait::ChangedAddress { found, id, urls }
@@ -53,13 +59,13 @@ pub(super) fn misplacement(
 pub(super) fn wait_if_misplaced(facts: &MemberFacts<'_>) -> Verdict {
     // A single member that is stored under another name and URL may be on the wrong volume. Give the cluster that this
     // host belongs to time to make contact before serving.
-    let stored = facts.view.member(facts.view.member_id).filter(|it| !it.has_any_url(&facts.flags.urls));
-    let is_renamed = stored.is_some_and(|it| it.name != facts.flags.name && !it.name.is_empty());
+    let stored =
+        facts.view.member(facts.view.member_id).filter(|entry| !entry.has_any_url(&facts.flags.urls));
+    let is_renamed = stored.is_some_and(|entry| entry.name != facts.flags.name && !entry.name.is_empty());
+    let awaits_contact = is_renamed && !facts.is_running() && facts.round.uptime < PEER_CONTACT_WINDOW;
     match facts.misplacement.clone() {
         Some(wait) => wait.into(),
-        None if is_renamed && !facts.is_running() && facts.round.uptime < PEER_CONTACT_WINDOW => {
-            NextStep::Repeat.into()
-        }
+        None if awaits_contact => NextStep::Repeat.into(),
         None => Verdict::pass(),
     }
 }

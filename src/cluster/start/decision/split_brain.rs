@@ -10,34 +10,47 @@ use super::{NextStep, member};
 use crate::cluster::start::history::{ForcedRecovery, Relation, relation};
 use crate::cluster::start::inputs::DataState;
 use crate::cluster::start::persisted::ConflictingCluster;
-use crate::cluster::start::report::{ClusterView, Leadership, ListedMember, MemberReport, UnopenedReason};
+use crate::cluster::start::report::{
+    ClusterView, Leadership, ListedMember, MemberReport, ReportedMember, UnopenedReason,
+};
 use crate::cluster::start::waits::{self, Wait, labels};
+
+/// Why this member must stop serving because of a conflicting cluster.
+struct FencingReason<'a> {
+    /// The member of the conflicting cluster whose report is the evidence.
+    source: ReportedMember<'a>,
+    /// The number that an operator passes to `--resume` to let this member serve again.
+    resume_code: u64,
+    /// The forced recovery that abandoned this member's history. `None` if the reason is that the conflicting cluster
+    /// lists this host as one of its members.
+    recovery: Option<&'a ForcedRecovery>,
+}
 
 pub(super) fn report(facts: &MemberFacts<'_>) -> Verdict {
     // Ignore a conflicting process that is still starting, because it may be about to join this cluster.
-    let is_lasting = |it: &MemberReport| {
-        it.running_view().is_some() || matches!(it.unopened_reason, UnopenedReason::Fenced(_))
+    let is_lasting = |report: &MemberReport| {
+        report.running_view().is_some() || matches!(report.unopened_reason, UnopenedReason::Fenced(_))
     };
-    let conflicts = facts
-        .conflicts
-        .iter()
-        .filter(|(it, view)| is_lasting(it) && (view.member_id == 0 || view.has_data()));
+    let may_have_data = |view: &ClusterView| view.member_id == 0 || view.has_data();
+    let conflicts =
+        facts.conflicts.iter().filter(|other| is_lasting(other.report) && may_have_data(other.view));
     let known =
-        conflicts.clone().filter(|(_, view)| facts.volatile.conflicting_ids.contains(&view.member_id));
-    let text = known
-        .max_by_key(|(_, view)| view.leader)
-        .map(|(report, view)| describe_conflict(facts, report, view));
+        conflicts.clone().filter(|other| facts.volatile.conflicting_ids.contains(&other.view.member_id));
+    let text = known.max_by_key(|other| other.view.leader).map(|other| describe_conflict(facts, *other));
     Verdict::pass().with([
-        Change::ConflictingIds(conflicts.map(|(_, it)| it.member_id).collect()),
+        Change::ConflictingIds(conflicts.map(|other| other.view.member_id).collect()),
         Change::SplitBrain(text),
     ])
 }
 
 pub(super) fn fence_on_proof(facts: &MemberFacts<'_>) -> Verdict {
-    let conflicts = facts.conflicts.iter().filter(|(report, _)| report.is_active());
-    let proofs = conflicts.filter_map(|(it, view)| Some((it, view, fencing_reason(facts, it, view)?)));
-    let proofs = proofs.filter(|(.., (resume_code, _))| !facts.resume_codes.contains(resume_code));
-    let Some((report, view, (resume_code, recovery))) = proofs.max_by_key(|(_, view, _)| view.leader) else {
+    let is_resumed = |code: u64| facts.resume_codes.contains(&code);
+    let conflicts = facts.conflicts.iter().filter(|other| other.report.is_active());
+    let reasons = conflicts.filter_map(|other| fencing_reason(facts, *other));
+    let reason = reasons
+        .filter(|reason| !is_resumed(reason.resume_code))
+        .max_by_key(|reason| reason.source.view.leader);
+    let Some(FencingReason { source, resume_code, recovery }) = reason else {
         return Verdict::pass();
     };
     // The metadata files do not record which members were removed, and both reasons for fencing depend on that.
@@ -45,31 +58,26 @@ pub(super) fn fence_on_proof(facts: &MemberFacts<'_>) -> Verdict {
         return NextStep::Inspect.into();
     }
     let loses_nothing = !facts.is_running()
-        && recovery.is_some_and(|it| it.contains_write(facts.persisted.member.last_write));
-    if loses_nothing && view.is_confirmed() {
-        return member::leave(facts, &view.members);
+        && recovery.is_some_and(|recovery| recovery.contains_write(facts.persisted.member.last_write));
+    if loses_nothing && source.view.is_confirmed() {
+        return member::leave(facts, &source.view.members);
     }
-    if facts
-        .persisted
-        .member
-        .fenced_by
-        .as_ref()
-        .is_some_and(|conflict| !facts.resume_codes.contains(&conflict.resume_code))
-    {
+    let fenced_by = facts.persisted.member.fenced_by.as_ref();
+    let is_already_fenced = fenced_by.is_some_and(|conflict| !is_resumed(conflict.resume_code));
+    if is_already_fenced {
         return Verdict::pass();
     }
-    let (members, revision, is_by_code) = (view.members.clone(), view.highest_revision(), recovery.is_some());
-    let local_written_at = facts.view.written_at;
+    let is_by_code = recovery.is_some();
     let conflict = ConflictingCluster {
-        local_written_at,
+        local_written_at: facts.view.written_at,
         resume_code,
-        members,
-        revision,
+        members: source.view.members.clone(),
+        revision: source.view.highest_revision(),
         is_by_code,
         is_foreign: !is_by_code,
     };
     NextStep::Stop
-        .after([Change::FencedBy(Some(conflict)), Change::Warning(describe_conflict(facts, report, view))])
+        .after([Change::FencedBy(Some(conflict)), Change::Warning(describe_conflict(facts, source))])
 }
 
 pub(super) fn wait_until_resumed(facts: &MemberFacts<'_>) -> Verdict {
@@ -99,20 +107,17 @@ pub(super) fn wait_until_resumed(facts: &MemberFacts<'_>) -> Verdict {
 /// leader no longer lists this member.
 pub(super) fn wait_if_excluded(facts: &MemberFacts<'_>) -> Option<Wait> {
     let has_leader = |view: &ClusterView| view.leader != Leadership::Absent;
-    let remover = facts.peers.iter().find(|(_, it)| has_leader(it) && it.has_dropped(facts.view.member_id));
-    match facts.conflicts.iter().find(|(_, view)| has_leader(view)) {
-        Some((_, conflict)) => Some(Wait::ConflictHasLeader(on_other_hosts(facts, &conflict.members))),
-        None => remover.map(|(_, view)| Wait::UnprovenRemoval(labels(&view.members))),
+    let remover = facts.peer_views().find(|peer| has_leader(peer) && peer.has_dropped(facts.view.member_id));
+    match facts.conflicts.iter().find(|other| has_leader(other.view)) {
+        Some(other) => Some(Wait::ConflictHasLeader(on_other_hosts(facts, &other.view.members))),
+        None => remover.map(|peer| Wait::UnprovenRemoval(labels(&peer.members))),
     }
 }
 
 /// Returns why this member must stop serving because of the conflicting cluster, or `None` if it must only report the
-/// conflict. The result is the `--resume` code for that cluster, and the forced recovery if that is the reason.
-fn fencing_reason<'a>(
-    facts: &MemberFacts<'_>,
-    report: &MemberReport,
-    conflict: &'a ClusterView,
-) -> Option<(u64, Option<&'a ForcedRecovery>)> {
+/// conflict.
+fn fencing_reason<'a>(facts: &MemberFacts<'_>, source: ReportedMember<'a>) -> Option<FencingReason<'a>> {
+    let ReportedMember { report, view: conflict } = source;
     let local = facts.view;
     if conflict.drill_count() > local.drill_count() {
         return None;
@@ -121,9 +126,11 @@ fn fencing_reason<'a>(
     // cluster had removed the recovered member, because a retired copy must not stop the cluster. This member may have
     // missed the removal, so its peers' views count as well.
     if let Relation::RecoveredFromLocal(recovery) = relation(local, conflict) {
-        let mut side = facts.peers.iter().map(|(_, peer)| *peer).chain([local]);
-        if recovery.is_by_code() && !side.any(|view| view.removed.contains(&recovery.survivor)) {
-            return Some((local.cluster ^ recovery.id, Some(recovery)));
+        let mut local_side = facts.peer_views().chain([local]);
+        let was_survivor_removed = local_side.any(|view| view.removed.contains(&recovery.survivor));
+        if recovery.is_by_code() && !was_survivor_removed {
+            let resume_code = local.cluster ^ recovery.id;
+            return Some(FencingReason { source, resume_code, recovery: Some(recovery) });
         }
     }
     // Fence if a cluster lists this name and URL as a member, but the local data has never had a second member. This
@@ -134,20 +141,25 @@ fn fencing_reason<'a>(
         |listed: &ListedMember| !listed.name.is_empty() && listed.is_same_host(&facts.flags.as_member());
     let is_listed = conflict.is_confirmed() && conflict.members.iter().any(is_this_host);
     let tokens: Vec<_> = conflict.token().into_iter().chain(&report.token).collect();
-    let may_share_token =
-        tokens.is_empty() || tokens.iter().any(|it| **it == facts.flags.token || local.token() == Some(it));
-    (was_always_alone && is_listed && may_share_token).then_some((conflict.cluster ^ local.incarnation, None))
+    let may_share_token = tokens.is_empty()
+        || tokens.iter().any(|token| **token == facts.flags.token || local.token() == Some(token));
+    let resume_code = conflict.cluster ^ local.incarnation;
+    (was_always_alone && is_listed && may_share_token).then_some(FencingReason {
+        source,
+        resume_code,
+        recovery: None,
+    })
 }
 
 /// Returns the names of a conflicting cluster's members for a message. Omits the entry at this member's own URL, so
 /// that the operator does not mistake this member for part of the other side.
 fn on_other_hosts(facts: &MemberFacts<'_>, members: &[ListedMember]) -> String {
-    labels(members.iter().filter(|it| members.len() == 1 || !it.has_any_url(&facts.flags.urls)))
+    labels(members.iter().filter(|member| members.len() == 1 || !member.has_any_url(&facts.flags.urls)))
 }
 
-fn describe_conflict(facts: &MemberFacts<'_>, report: &MemberReport, conflict: &ClusterView) -> String {
-    let local_side = waits::describe_side(facts.view, facts.peers.iter().map(|(_, peer)| *peer));
-    let remote_peers =
-        facts.conflicts.iter().map(|(_, it)| *it).filter(|it| relation(conflict, it) == Relation::Same);
-    waits::split_brain(report, &local_side, &waits::describe_side(conflict, remote_peers))
+fn describe_conflict(facts: &MemberFacts<'_>, conflict: ReportedMember<'_>) -> String {
+    let local_side = waits::describe_side(facts.view, facts.peer_views());
+    let remote_views = facts.conflicts.iter().map(|other| other.view);
+    let remote_peers = remote_views.filter(|view| relation(conflict.view, view) == Relation::Same);
+    waits::split_brain(conflict.report, &local_side, &waits::describe_side(conflict.view, remote_peers))
 }

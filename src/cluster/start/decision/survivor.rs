@@ -18,27 +18,28 @@ use crate::config::{DRILL_SUFFIX, MOVED_SUFFIX};
 const BACKUP_IDLE_MILLIS: u64 = 70_000;
 
 /// Handles `--force-new-cluster` for a member that has lost its WAL. The flag is refused if a peer has data, because
-/// any such peer has more than this member.
+/// any such peer has more than this member. It is also refused if a peer without data may force a recovery too and has
+/// an earlier name, so that the two do not both recover.
 pub(super) fn recover_without_wal(facts: &MemberFacts<'_>) -> Verdict {
     if facts.state != DataState::WalMissing {
         return Verdict::pass();
     }
-    let has_more = |it: &MemberReport| {
-        it.unopened_reason != UnopenedReason::WithoutData || (it.may_force && it.name < facts.flags.name)
+    let has_more = |report: &MemberReport| {
+        report.unopened_reason != UnopenedReason::WithoutData
+            || (report.may_force && report.name < facts.flags.name)
     };
-    if facts.persisted.member.was_force_refused
-        || facts.persisted.member.fenced_by.is_some()
-        || facts.peers.iter().any(|(report, _)| has_more(report))
-        || facts.conflicts.iter().any(|(report, _)| report.is_active())
-    {
+    let record = &facts.persisted.member;
+    let has_better_peer = facts.peers.iter().any(|peer| has_more(peer.report));
+    let has_active_conflict = facts.conflicts.iter().any(|other| other.report.is_active());
+    if record.was_force_refused || record.fenced_by.is_some() || has_better_peer || has_active_conflict {
         return NextStep::Refuse(Wait::ForceRefused).after([Change::RefuseForce]);
     }
-    let opening = facts.reports().into_iter().find(|it| it.is_opening() && it.data_view().is_none());
+    let opening =
+        facts.reports().into_iter().find(|report| report.is_opening() && report.data_view().is_none());
+    let awaits_contact = facts.view.members.len() > 1 && facts.round.uptime < PEER_CONTACT_WINDOW;
     match (opening, facts.round.backup_end) {
         (Some(opening), _) => Wait::ForceDeferred(opening.name.clone()).into(),
-        _ if facts.view.members.len() > 1 && facts.round.uptime < PEER_CONTACT_WINDOW => {
-            NextStep::Repeat.into()
-        }
+        _ if awaits_contact => NextStep::Repeat.into(),
         (_, None) => NextStep::ReadBackupEnd(facts.view.cluster).into(),
         (_, Some(backup)) => NextStep::Recover(new_recovery(facts, backup)).into(),
     }
@@ -63,10 +64,11 @@ pub(super) fn drop_outdated_code(facts: &MemberFacts<'_>) -> Verdict {
 /// For a member without a leader, explains why there is none. If the quorum is lost and this member has the newest log,
 /// offers a recovery code or acts on one.
 pub(super) fn explain_or_recover(facts: &MemberFacts<'_>) -> Verdict {
-    let (local, reports) = (facts.view, facts.reports());
-    if local.is_confirmed()
-        || !(facts.is_running() || facts.misplacement.is_some() || facts.recovery_code.is_some())
-    {
+    let local = facts.view;
+    let reports = facts.reports();
+    let is_ordinary_startup =
+        !facts.is_running() && facts.misplacement.is_none() && facts.recovery_code.is_none();
+    if local.is_confirmed() || is_ordinary_startup {
         return Verdict::pass();
     }
     // Only a running member waits and explains why it has no leader. A starting member continues to start, because its
@@ -91,22 +93,22 @@ pub(super) fn explain_or_recover(facts: &MemberFacts<'_>) -> Verdict {
         }
         None => loss.advice(backup),
     });
-    match (loss.survivor, facts.recovery_code) {
-        (Some((it, _)), code) if it.run_id == facts.report.run_id && loss.undecided.is_none() => {
+    match loss.survivor {
+        Some(survivor) if survivor.report.run_id == facts.report.run_id && loss.undecided.is_none() => {
             let offer = facts.persisted.member.offer_at(local.last_entry);
             let shown = CodeOffer { shown_at: offer.shown_at.or(Some(facts.round.clock)), ..offer };
             let activity = backup_activity(facts, backup);
-            let recent = activity.filter(|it| backup.read_at - it.since < BACKUP_IDLE_MILLIS);
-            let is_cut_off = facts.is_running() && recent.is_some_and(|it| it.has_other_writer);
-            let verdict = match code {
+            let recent = activity.filter(|activity| backup.read_at - activity.since < BACKUP_IDLE_MILLIS);
+            let is_cut_off = facts.is_running() && recent.is_some_and(|activity| activity.has_other_writer);
+            let verdict = match facts.recovery_code {
                 Some(code) => continue_alone(facts, code, backup, recent),
                 None if is_cut_off => Wait::BackupStillWritten.into(),
                 None => advice.after([Change::CodeOffer(shown)]),
             };
             verdict.with(activity.map(Change::BackupActivity))
         }
-        (Some((it, newest)), _) if newest.last_entry > local.last_entry => {
-            advice.after(revoke_code(facts, &format!("{} has newer data", it.name)))
+        Some(survivor) if survivor.view.last_entry > local.last_entry => {
+            advice.after(revoke_code(facts, &format!("{} has newer data", survivor.report.name)))
         }
         _ => advice.into(),
     }
@@ -122,7 +124,7 @@ fn continue_alone(
     recent: Option<BackupActivity>,
 ) -> Verdict {
     let is_drill = code.ends_with(DRILL_SUFFIX);
-    match recent.filter(|_| !is_drill).map(|it| it.has_other_writer) {
+    match recent.filter(|_| !is_drill).map(|activity| activity.has_other_writer) {
         Some(true) => NextStep::Repeat.after(revoke_code(facts, "other members still write the backup")),
         Some(false) => Wait::WatchingBackup.into(),
         // Members that were started at the same time as this one may not be listening yet, and may have newer data.
@@ -137,7 +139,8 @@ fn continue_alone(
 /// Updates the record of when the backup last grew. A failed read counts as no change. Returns `None` if this process
 /// has never seen a segment in the backup.
 fn backup_activity(facts: &MemberFacts<'_>, end: BackupEnd) -> Option<BackupActivity> {
-    let (earlier, run_id) = (facts.persisted.member.backup_activity, facts.report.run_id);
+    let earlier = facts.persisted.member.backup_activity;
+    let run_id = facts.report.run_id;
     let has_read = earlier.run_id == run_id;
     let segments = if has_read { end.segments.max(earlier.segments) } else { end.segments };
     let since = if earlier.segments == segments { earlier.since.min(end.read_at) } else { end.read_at };
@@ -151,7 +154,7 @@ fn backup_activity(facts: &MemberFacts<'_>, end: BackupEnd) -> Option<BackupActi
 /// is open.
 fn new_recovery(facts: &MemberFacts<'_>, backup: BackupEnd) -> ForcedRecovery {
     let views = facts.reports().into_iter().filter_map(MemberReport::data_view);
-    let known = views.filter(|it| it.cluster == facts.view.cluster).map(ClusterView::highest_revision);
+    let known = views.filter(|view| view.cluster == facts.view.cluster).map(ClusterView::highest_revision);
     ForcedRecovery {
         id: facts.round.random,
         revision: raised_above(known.fold(backup.revision, i64::max), facts.round.clock),
@@ -182,7 +185,8 @@ fn next_offer(facts: &MemberFacts<'_>) -> Change {
 }
 
 fn out_of_sync(facts: &MemberFacts<'_>, confirmed: &ClusterView) -> Wait {
-    let (id, urls) = (facts.view.member_id, facts.flags.urls.join(","));
+    let id = facts.view.member_id;
+    let urls = facts.flags.urls.join(",");
     let listed = confirmed.member(id).filter(|_| facts.view.has_data());
-    listed.map_or(Wait::FirstSnapshot, |it| Wait::OutOfSync { listed: it.urls.join(","), id, urls })
+    listed.map_or(Wait::FirstSnapshot, |entry| Wait::OutOfSync { listed: entry.urls.join(","), id, urls })
 }

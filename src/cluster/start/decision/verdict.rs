@@ -87,10 +87,12 @@ impl Decider {
         match change {
             Change::ChosenId(id) => persisted.chosen_id = id,
             Change::LastCluster { cluster, urls } => {
-                (persisted.last_cluster, persisted.last_peer_urls) = (Some(cluster), urls)
+                persisted.last_cluster = Some(cluster);
+                persisted.last_peer_urls = urls;
             }
             Change::BecomeMember(lineage) => {
-                (persisted.removed_id, *record) = (None, MemberRecord::new(persisted.chosen_id, lineage))
+                persisted.removed_id = None;
+                *record = MemberRecord::new(persisted.chosen_id, lineage);
             }
             Change::Bootstrapped(plan) => persisted.bootstrap_plan = Some(plan),
             Change::BecomeNonMember(next) => *persisted = *next,
@@ -124,7 +126,7 @@ impl Decider {
 
     fn drop_code(&mut self, why: &str) {
         // Recording the code as spent saves later restarts from reading the WAL and the store just to check it again.
-        if self.unspent_code().is_some() && self.member().is_some_and(|record| record.view.has_data()) {
+        if self.unspent_code().is_some() && self.member().is_some_and(|local| local.view.has_data()) {
             self.persisted.member.spent_code.clone_from(&self.flags.recovery_code);
         }
         if self.flags.recovery_code.take().is_some() {
