@@ -178,7 +178,8 @@ fn append_removals(
         kind: CHANGE,
         data: batch_of(local_id, MemberChange { kind: Some(kind), ..MemberChange::default() }),
     };
-    let (dropped, commit) = (changes.len(), last + changes.len() as u64);
+    let dropped = changes.iter().filter(|change| matches!(change, Change::Remove(_))).count();
+    let commit = last + changes.len() as u64;
     let tail = tail.into_iter().map(|entry| WalEntry { term, ..entry });
     let entries: Vec<_> = tail.chain((last + 1..).zip(changes).map(entry)).collect();
     let hard_state = HardState { term, vote: local_id.0, commit };

@@ -113,7 +113,15 @@ fn a_forced_new_cluster_keeps_the_log() {
         content.entries[4] = WalEntry { kind: CHANGE, data, ..content.entries[4].clone() };
         let members = Membership::new(vec![member(1, is_learner), member(2, false)]);
         let before = content.clone();
+        let output = tempfile::NamedTempFile::new().expect("a file");
+        let writer = Arc::new(output.reopen().expect("opened"));
+        let _logging =
+            tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(writer).finish());
         force_new_cluster(&mut wal, &mut content, at(11, 3), members.clone(), MemberId(1)).expect("written");
+        if is_learner {
+            let logged = std::io::read_to_string(output).expect("read");
+            assert!(logged.contains("dropped=2"), "the promotion drops no member: {logged}");
+        }
         let last = 14 + expected;
         assert_eq!(content.hard_state, HardState { term: 6, vote: 1, commit: last });
         drop(wal);
