@@ -192,6 +192,7 @@ impl Services {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::telemetry::audit::AuditLevel;
     use crate::wire::RPCS;
 
     #[test]
@@ -201,6 +202,9 @@ mod tests {
             let row = row_of(&path).unwrap_or_else(|| panic!("{path} has no row"));
             assert!(row.is_long_lived || !client_streams, "{path} lasts as long as its client wants");
             assert_eq!(unary(&path).is_some(), !client_streams && !server_streams, "{path}");
+            if matches!(row.effect, Reads) && !path.ends_with("/Authenticate") {
+                assert!(AuditLevel::of(method, None) != AuditLevel::Always, "{path} is audited as a change");
+            }
         }
     }
 }

@@ -39,6 +39,7 @@ const READS: &[&str] = &[
     "Leader",
     "Observe",
     "MoveStatus",
+    "GetSize",
     "Space",
     "Load",
     "Search",
