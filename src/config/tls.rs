@@ -117,6 +117,14 @@ impl TlsConfig {
 }
 
 /// Prints only the path, so that two configurations print alike whether a flag, a variable or a key specified the file.
+impl NamedFile {
+    /// Returns the file `name` of the self-signed certificate in `directory`, with the flag that generates it.
+    pub(crate) fn self_signed(directory: &Path, name: &str) -> Self {
+        let flag = if directory.ends_with(PEER.directory) { PEER.auto } else { CLIENT.auto };
+        Self { path: directory.join(name), setting: Setting::flag(flag) }
+    }
+}
+
 impl fmt::Debug for NamedFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.path.fmt(f)

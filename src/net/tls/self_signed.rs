@@ -15,7 +15,7 @@ use super::certificate::Certificate;
 use super::chain::TrustedCas;
 use super::{Error, certified, files};
 use crate::base::whole_file;
-use crate::config::{KeyPair, NamedFile, Setting};
+use crate::config::{KeyPair, NamedFile};
 
 /// A certificate is replaced when it expires within this time.
 const RENEWAL: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -30,7 +30,7 @@ pub(super) fn needs_renewal(certificate: &Certificate, now: SystemTime) -> bool 
 /// # Errors
 /// `SelfSigned`.
 pub(super) fn ensure(directory: &Path, hosts: &[String], validity: Duration) -> Result<KeyPair, Error> {
-    let file = |name| NamedFile { path: directory.join(name), setting: Setting::flag("auto-tls") };
+    let file = |name| NamedFile::self_signed(directory, name);
     let pair = KeyPair { certificate: file("cert.pem"), key: file("key.pem") };
     let is_good = |certificates: Vec<CertificateDer<'static>>| {
         let first = certificates.first().and_then(|first| Certificate::read(first).ok());

@@ -5,9 +5,10 @@ use std::process::Command;
 
 use super::{authority, get, with_tls};
 use crate::support::captured::CapturedProcess;
+use crate::support::http_client;
 use crate::support::peers::peer_or_skip;
-use crate::support::server::{Server, decklog_program};
-use crate::support::until::LIMIT;
+use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::{LIMIT, until};
 use decklog::net::tls::TlsArguments;
 
 #[tokio::test]
@@ -30,6 +31,18 @@ async fn auto_tls_creates_and_keeps_a_certificate() {
         assert_eq!(*first_certificate.get_or_insert(certificate.clone()), certificate);
         launch = server.stop().await;
     }
+}
+
+#[tokio::test]
+async fn the_peer_certificate_is_labelled_with_its_own_flag() {
+    let mut launch = Launch::new(decklog_program(), &["--peer-auto-tls"]);
+    Launch::form_cluster([&mut launch], "https");
+    let server = Server::launch(launch).await;
+    let expiry = r#"decklog_certificate_not_after_timestamp_seconds{certificate="peer-auto-tls"}"#;
+    until("the expiry is reported", async || {
+        http_client::get(server.launch.client_port, "/metrics").body.contains(expiry)
+    })
+    .await;
 }
 
 #[tokio::test]
