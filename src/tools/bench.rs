@@ -110,7 +110,7 @@ pub struct BenchOptions {
     pub steered: bool,
     /// Send this many operations per second without waiting for responses (open loop). By default, each client
     /// waits for a response before sending its next request.
-    #[arg(long)]
+    #[arg(long, value_parser = positive_rate)]
     pub rate: Option<f64>,
     /// Use serializable instead of linearizable reads.
     #[arg(long)]
@@ -232,6 +232,16 @@ fn seconds(text: &str) -> Result<f64, &'static str> {
     }
 }
 
+/// Parses a number per second. The limits keep the time between two operations nonzero and within a `Duration`.
+fn positive_rate(text: &str) -> Result<f64, &'static str> {
+    let rate = text.parse::<f64>().ok().filter(|rate| (1e-6..=1e9).contains(rate));
+    rate.ok_or("expected a number from 0.000001 to 1000000000")
+}
+
+fn rate_or_zero(text: &str) -> Result<f64, &'static str> {
+    if text.parse::<f64>() == Ok(0.0) { Ok(0.0) } else { positive_rate(text) }
+}
+
 fn whole_seconds(text: &str) -> Result<u32, &'static str> {
     let time = parse_command_time(text)?;
     u32::try_from(time.as_secs())
@@ -257,3 +267,23 @@ fn fail(error: &str) -> ExitCode {
 
 #[cfg(test)]
 mod golden_tests;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_that_cannot_be_scheduled_are_refused() {
+        let has_rate = |rate: &str| {
+            Arguments::try_parse_from(["bench", "put", format!("--rate={rate}").as_str()]).is_ok()
+        };
+        let has_churn = |rate: &str| {
+            kube::KubeOptions::try_parse_from(["kube", format!("--churn={rate}").as_str()]).is_ok()
+        };
+        for rate in ["-1", "NaN", "inf", "1e-300", "1e300"] {
+            assert!(!has_rate(rate) && !has_churn(rate), "{rate}");
+        }
+        assert!(has_rate("0.5") && has_churn("0.5"));
+        assert!(!has_rate("0") && has_churn("0"));
+    }
+}
