@@ -29,8 +29,8 @@ impl TableSums {
 }
 
 impl CorruptionChecks {
-    /// Compares the checksums of leases, users and roles, and acts on a difference. Returns `false` if it acted on one,
-    /// which usually raises the alarm. Skips mixed clusters, because etcd has no such checksums.
+    /// Compares the checksums of leases, users and roles, and acts on a difference. Returns `false` if it found one,
+    /// even if it raised no alarm. Skips mixed clusters, because etcd has no such checksums.
     pub(super) async fn check_tables(&self, trigger: CheckTrigger) -> Result<bool, DataDiffers> {
         let index = self.consensus.progress().applied().index;
         let Some(local) = TableSums::after(index, &self.leases, &self.auth).filter(|_| !self.is_mixed())
@@ -46,7 +46,7 @@ impl CorruptionChecks {
         if lacks_votes && comparison.result() == VoteResult::NoMajority {
             self.count_check(trigger, "different");
             tracing::error!(sums = %comparison, "leases, users or roles differ; start and upgrade all members, so that a majority decides");
-            return Ok(true);
+            return Ok(false);
         }
         if comparison.result() != VoteResult::Equal {
             return self.act_on_difference(trigger, &comparison).await.map(|()| false);

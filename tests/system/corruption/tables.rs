@@ -59,5 +59,14 @@ async fn the_alarm_waits_for_an_upgraded_majority() {
         checks(&servers, "periodic", "different") > 1.0
     })
     .await;
+    // A check that finds the difference must not also count as equal.
+    let count = |result: &str| checks(&servers[..1], "periodic", result);
+    let (equal, different) = (count("equal"), count("different"));
+    until("more checks have ended", async || {
+        drop(try_transfer(servers[1].channel.clone(), target).await);
+        count("different") > different + 1.0
+    })
+    .await;
+    assert_eq!(count("equal"), equal);
     assert_eq!(alarms(&servers[0]).await, [0; 0]);
 }
