@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
@@ -223,7 +224,11 @@ impl Mailbox {
 
 pub(super) fn bytes_of(batch: &StoreBatch) -> usize {
     let changes: usize = batch.changes.iter().map(|change| change.pair.len() + 64).sum();
-    let tables: usize = batch.tables.iter().map(|write| write.key.len() + 64).sum();
+    let tables: usize = batch
+        .tables
+        .iter()
+        .map(|write| write.key.len() + write.value.as_ref().map_or(0, Bytes::len) + 64)
+        .sum();
     changes + tables
 }
 
@@ -239,6 +244,16 @@ mod tests {
             value: Some(vec![0; 16].into()),
         };
         StoreBatch { tables: (0..count).map(row).collect(), ..StoreBatch::default() }
+    }
+
+    #[test]
+    fn the_value_of_a_row_counts() {
+        let mut batch = rows(Table::Auth, 1);
+        batch.tables[0].value = Some(vec![0; 2 * REDUCED_LIMIT_BYTES].into());
+        let mailbox = Mailbox::default();
+        mailbox.set_nearly_full(true);
+        mailbox.put(batch, None);
+        assert!(mailbox.is_full());
     }
 
     #[test]
