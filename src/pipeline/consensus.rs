@@ -6,7 +6,7 @@
 //! | `node` | `RawNode` of `go.etcd.io/raft`; here, a wrapper around the `raft` crate's port of it |
 //! | `event_loop`, `node/steps` | the `Ready` loop in `server/etcdserver/raft.go` |
 //! | `log` | raft's `MemoryStorage`, plus the writes to `server/storage/wal` |
-//! | `handle`, `read_index` | proposals and linearizable reads in `server/etcdserver/v3_server.go` |
+//! | `handle`, `read_index` | proposals in `server/etcdserver/v3_server.go`; `server/etcdserver/read` |
 //! | `pending` | `pkg/wait`, which matches entries with their waiting callers |
 //! | `recovery` | `--force-new-cluster` in `server/etcdserver/bootstrap.go` |
 //! | `health`, `extensions` | none |
