@@ -4,6 +4,7 @@
 
 mod manual;
 mod modules;
+mod retired_words;
 
 use std::fs;
 use std::io::{self, Write};

@@ -73,7 +73,7 @@ fn the_manual_for_users_stays_short() {
 fn each_directory_index_lists_its_pages() {
     let pages = pages();
     for name in pages.keys().filter(|name| !name.ends_with(README) && !REDIRECTS.contains(&name.as_str())) {
-        let (dir, file) = name.rsplit_once('/').expect("each page is in a folder");
+        let (dir, file) = name.rsplit_once('/').expect("each page is in a directory");
         let index = format!("{dir}/{README}");
         assert!(links(&pages[&index]).any(|(listed, _)| listed == file), "{index} does not list {file}");
     }
@@ -121,7 +121,7 @@ fn links_and_anchors_are_found() {
 /// The README and the pages in `docs` and `docs/internals`, by their paths in the project.
 fn pages() -> BTreeMap<String, String> {
     let names = ["docs", "docs/internals"].into_iter().flat_map(|dir| {
-        let files = fs::read_dir(Path::new(ROOT).join(dir)).expect("the folder is readable");
+        let files = fs::read_dir(Path::new(ROOT).join(dir)).expect("the directory is readable");
         files.map(move |file| format!("{dir}/{}", file.expect("a readable entry").file_name().display()))
     });
     let names = names.filter(|name| name.ends_with(".md")).chain([README.to_owned()]);
