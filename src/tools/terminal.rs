@@ -1,4 +1,4 @@
-//! Input and output for the command-line tools. Unlike `println!`, printing does not panic if the output is closed or
+//! Input and output for the command-line tools. Unlike Rust's print macros, this does not panic if the output is closed or
 //! full.
 
 mod password;

@@ -228,7 +228,7 @@ pub(crate) struct LoggedV2Request {
     #[prost(bytes = "bytes", tag = "4")]
     pub value: Bytes,
     #[prost(bool, tag = "5")]
-    pub is_folder: bool,
+    pub is_dir: bool,
     #[prost(bytes = "bytes", tag = "6")]
     pub previous_value: Bytes,
     #[prost(uint64, tag = "7")]

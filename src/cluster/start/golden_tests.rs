@@ -177,7 +177,7 @@ fn member_report() {
     assert_round_trip(&report(), &expand(REPORT));
 }
 
-/// Version 0.4.0 sends the report's `initial_cluster` field under the name `founders`.
+/// Version 0.4.0 sends the report's `initial_cluster` field under the name "founders".
 #[test]
 fn member_report_with_earlier_field_name() {
     let json = expand(REPORT).replace(r#""initial_cluster""#, r#""founders""#);

@@ -22,7 +22,7 @@ const LARGE_BATCH_BYTES: usize = 8 << 20;
 const SMALL_BATCH_BYTES: usize = 1 << 20;
 /// Replaces `MAX_WAITING_BYTES` and `LARGE_BATCH_BYTES` when the disk is nearly full.
 const REDUCED_LIMIT_BYTES: usize = 512 << 10;
-/// The memory that sled needs to write one row. It copies a page per row, and frees no copy until the batch ends.
+/// The memory that the store needs to write one row. It copies a page per row, and frees no copy until the batch ends.
 const WRITTEN_ROW_BYTES: usize = 1536;
 
 pub(super) type DefragmentReply = oneshot::Sender<Result<(), String>>;

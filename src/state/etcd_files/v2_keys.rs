@@ -36,9 +36,9 @@ impl V2Keys {
         match request.method.as_str() {
             "SYNC" => self.0.retain(|_, key| key.expiry > request.time),
             // A POST names the new key after the v2 store's index, which is not known here, so use `*` instead.
-            "POST" if !request.is_folder => self.record_possible_write(format!("{path}/*"), expiry),
-            "PUT" if request.is_folder || needs_key || request.previous_exists.is_some() => {
-                let creates_key = !request.is_folder && !needs_key;
+            "POST" if !request.is_dir => self.record_possible_write(format!("{path}/*"), expiry),
+            "PUT" if request.is_dir || needs_key || request.previous_exists.is_some() => {
+                let creates_key = !request.is_dir && !needs_key;
                 if creates_key || self.0.contains_key(&path) {
                     self.record_possible_write(path, expiry);
                 }

@@ -25,7 +25,7 @@ const TRANSFER_LOG: &str = "this member has --avoid-leading: transferring leader
 const NEAR: [usize; 2] = [0, 1];
 const FAR: usize = 2;
 /// Well above the ten election timeouts after which a leader with `--avoid-leading` transfers its leadership.
-const TRANSFER_DEADLINE: Duration = Duration::from_secs(14);
+const TRANSFER_OVERDUE_AFTER: Duration = Duration::from_secs(14);
 /// How long a member with `--avoid-leading` waits after one transfer attempt before it makes another.
 const RETRY_PAUSE: Duration = Duration::from_secs(600);
 /// The lease TTL in seconds. Each test runs for longer, so a lease that is not renewed expires.
@@ -203,7 +203,7 @@ async fn write_past_transfer_deadline(cluster: &Cluster) {
     let started = Instant::now();
     until("a handover would be overdue", async || {
         cluster.put_at(0, "key", "value").await;
-        started.elapsed() > TRANSFER_DEADLINE
+        started.elapsed() > TRANSFER_OVERDUE_AFTER
     })
     .await;
 }
