@@ -65,6 +65,10 @@ impl Startup {
             if let Some(reason) = reason_to_keep_store(&mut wal, is_empty, &self.tls).await? {
                 // An attempt that finds no peer with a snapshot does not count towards the daily limit on repairs.
                 self.decider.persisted.repair_times.pop();
+                // The next round reloads the state from the disk, where the attempt is already recorded.
+                if let Err(error) = self.save_state().await {
+                    tracing::warn!(%error, "cannot save the startup state");
+                }
                 self.wait(&format!("{cause}. This member keeps its data, because {reason}")).await;
                 return Ok(());
             }

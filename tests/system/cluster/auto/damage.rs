@@ -7,13 +7,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 
 use super::{FAST, Hosts};
 use crate::cluster::members::{channel, retry_until_ok};
 use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
+use crate::support::ports::free_port;
 use crate::support::small_disk::SmallDisk;
+use crate::support::until::until;
 
 const SEGMENT: &str = "wal/0000000000000001.wal";
 const DATABASE: &str = "store/db-1/db";
@@ -146,6 +149,25 @@ async fn one_intact_member_heals_two_others() {
     hosts.check(&[0, 1, 2], &["first"]).await;
     assert_eq!(hosts.ids().await[..2], ids[..2]);
     assert!(hosts.file(1, "store.lost-1").exists());
+}
+
+/// m-2 responds to polls at its URL in `--initial-cluster`, so m-1 attempts a repair. But m-1 requests the snapshot at
+/// the URL in the member list, where nothing listens.
+#[tokio::test]
+async fn a_repair_that_finds_no_snapshot_does_not_count() {
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
+    let url = format!("http://127.0.0.1:{}", free_port());
+    let update = pb::MemberUpdateRequest { id: hosts.ids().await[2], peer_ur_ls: vec![url.clone()] };
+    let mut client = ClusterClient::new(channel(&hosts.launches[1].client_url()));
+    retry_until_ok(async || client.member_update(update.clone()).await).await;
+    let (members, state) = (hosts.file(1, "members.json"), hosts.file(1, "auto.json"));
+    let contains = |file: &Path, text: &str| fs::read_to_string(file).is_ok_and(|saved| saved.contains(text));
+    until("m-1 has saved the URL", async || contains(&members, &url)).await;
+    hosts.kill(&[0]);
+    hosts.damage(1, "store/CURRENT");
+    hosts.start(&[1]);
+    hosts.until_logged(1, "no other member can provide a snapshot yet").await;
+    until("no repair is recorded", async || contains(&state, r#""repairs":[]"#)).await;
 }
 
 /// If m-2 voted again, m-1 would become a second leader of the same term, without the key `second`.
