@@ -60,7 +60,8 @@ async fn the_alarm_waits_for_an_upgraded_majority() {
     })
     .await;
     // A check that finds the difference must not also count as equal.
-    let count = |result: &str| checks(&servers[..1], "periodic", result);
+    let count =
+        |result: &str| checks(&servers[..1], "periodic", result) + checks(&servers[2..], "periodic", result);
     let (equal, different) = (count("equal"), count("different"));
     until("more checks have ended", async || {
         drop(try_transfer(servers[1].channel.clone(), target).await);
