@@ -116,7 +116,6 @@ impl TlsConfig {
     }
 }
 
-/// Prints only the path, so that two configurations print alike whether a flag, a variable or a key specified the file.
 impl NamedFile {
     /// Returns the file `name` of the self-signed certificate in `directory`, with the flag that generates it.
     pub(crate) fn self_signed(directory: &Path, name: &str) -> Self {
@@ -125,6 +124,7 @@ impl NamedFile {
     }
 }
 
+/// Prints only the path, so that two configurations print alike whether a flag, a variable or a key specified the file.
 impl fmt::Debug for NamedFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.path.fmt(f)
