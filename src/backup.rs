@@ -55,7 +55,8 @@ pub(crate) use records::RestorePoint;
 pub(crate) use replay::{Bounds, Replay};
 pub(crate) use times::{CLOCK_TOLERANCE, ClockRegression, SegmentTimes};
 
-/// Name of the object that a member tries to create twice, to verify that the target rejects the second attempt.
+/// Name of the probe object, which a member tries to create twice to verify that the backup target (directory or
+/// bucket) rejects the second attempt.
 pub(crate) const PROBE: &str = "decklog-backup";
 
 /// An error in accessing a backup. Errors identify an object by its path within the backup.
@@ -90,7 +91,8 @@ pub(crate) enum Error {
 pub(crate) enum ObjectDefect {
     #[error("is missing")]
     Missing,
-    /// The target responds, but cannot return this object because it is archived, forbidden, or on a bad sector.
+    /// The backup directory or bucket is reachable, but cannot return this object because it is archived, forbidden, or
+    /// on a bad sector.
     #[error("cannot be read: {0}")]
     Unreadable(String),
     #[error("is damaged: {0}")]
@@ -105,8 +107,8 @@ pub(crate) enum ObjectDefect {
     NoKey(String),
     #[error("is encrypted with the key {0}, which is not in the key file")]
     WrongKey(String),
-    /// A reader that has a key rejects unencrypted objects, because a writer without the key could plant any data in
-    /// them.
+    /// The object is not encrypted, although a key file was given. It is rejected because anyone with write access to
+    /// the backup could have planted it.
     #[error("is not encrypted, but a key was provided: omit --backup-key-file to accept unencrypted data")]
     NotEncrypted,
 }
@@ -131,14 +133,15 @@ impl Error {
         matches!(self, Self::Unusable { defect: ObjectDefect::Unreadable(_), .. })
     }
 
-    /// Checks whether the object is intact, but its encryption does not match the key file.
+    /// Checks whether this error concerns a backup object that is intact, but whose encryption does not match the key
+    /// file.
     pub fn is_key_mismatch(&self) -> bool {
         use ObjectDefect::{NoKey, NotEncrypted, WrongKey};
         matches!(self, Self::Unusable { defect: NoKey(_) | WrongKey(_) | NotEncrypted, .. })
     }
 
-    /// Returns `Ok` with an object defect, for the caller to handle, and `Err` with any other error, for `?` to
-    /// propagate.
+    /// Returns the error as `Ok` if it is a defect of a single backup object, for the caller to handle. Returns any
+    /// other error as `Err`, for `?` to propagate.
     pub fn into_defect(self) -> Result<Self, Self> {
         if self.is_defect() { Ok(self) } else { Err(self) }
     }
@@ -178,8 +181,10 @@ impl Archive {
         Self::with_target(Arc::new(target), key_file)
     }
 
+    /// Opens the backup in `target`, with the encryption keys from `key_file`.
+    ///
     /// # Errors
-    /// `KeyFile`.
+    /// `KeyFile` if the key file is unreadable or invalid.
     pub fn with_target(target: Arc<dyn ObjectTarget>, key_file: Option<&Path>) -> Result<Self, Error> {
         Ok(Self { target, keys: Arc::new(key_file.map(BackupKeys::read).transpose()?.unwrap_or_default()) })
     }
@@ -194,7 +199,8 @@ impl Archive {
         self.keys.find(id).is_some()
     }
 
-    /// Checks that the target refuses to create an object twice.
+    /// Checks that the backup target refuses to create an object twice, which keeps members from overwriting each
+    /// other's objects.
     ///
     /// # Errors
     /// `NotExclusive`; errors of the target.
@@ -211,15 +217,15 @@ impl Archive {
         Err(Error::NotExclusive)
     }
 
-    /// Checks whether the target is a directory that contains neither the probe object nor a segment of `timeline`, as
-    /// happens when its volume is not mounted.
+    /// Checks whether the backup target is a directory that contains neither the `decklog-backup` file, which members
+    /// create before their first segment, nor a segment of `timeline`. That happens when its volume is not mounted.
     pub fn is_backup_missing(&self, timeline: u64) -> Result<bool, Error> {
         Ok(self.target.is_directory()
             && !self.target.exists(PROBE)?
             && self.last_segment(timeline)?.is_none())
     }
 
-    /// Returns the numbers of all timelines, oldest first.
+    /// Returns the numbers of all timelines (cluster histories) in the backup, oldest first.
     pub fn timelines(&self) -> Result<Vec<u64>, Error> {
         Ok(names::timelines(&self.target.children("")?))
     }

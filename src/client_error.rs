@@ -28,7 +28,7 @@ macro_rules! client_errors {
         pub enum ClientError { $($name),* }
 
         impl ClientError {
-            /// All errors in etcd's table, including those that this server never returns.
+            /// All errors in etcd's table, including those that Decklog never returns.
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
             pub fn code(self) -> Code {
@@ -143,8 +143,8 @@ impl From<Rejection> for ClientError {
             Rejection::PeerUrlsExist => Self::PeerURLExist,
             Rejection::MemberNotLearner => Self::MemberNotLearner,
             Rejection::TooManyLearners => Self::TooManyLearners,
-            // The check before proposing returns the same error for removing the last voter, but it may miss a
-            // concurrent membership change.
+            // The quorum check that runs before a membership change is proposed returns the same error for removing the
+            // last voter, but it may miss a concurrent membership change.
             Rejection::LastVoter => Self::MemberNotEnoughStarted,
             Rejection::OtherTerm => Self::LeaderChanged,
             Rejection::Auth(error) => error.into(),
@@ -196,11 +196,13 @@ impl From<ConsensusError> for ClientError {
     }
 }
 
-/// The error with which a lagging standby refuses to give a joining member its member list, which may be stale.
+/// The error with which a lagging standby (a permanent learner) refuses to give a joining member its member list, which
+/// may be stale.
 pub(crate) const STANDBY_IS_BEHIND: &str =
     "decklog: this standby is not in sync; ask a voter for the member list";
 
-/// Returns the error with which a standby refuses to serve data that differs from the voters' data.
+/// Returns the error with which a standby (a permanent learner) refuses to serve data that differs from the voters'
+/// data.
 pub(crate) fn standby_diverged() -> Status {
     Status::data_loss(
         "decklog: the data of this standby differs from the voters'; see docs/standby.md#if-its-data-diverges",

@@ -111,8 +111,8 @@ pub struct MemberConfig {
     pub(crate) is_standby: bool,
     /// Whether this member transfers leadership to other voters when it can (`--avoid-leading`).
     pub(crate) avoids_leading: bool,
-    /// Set in auto mode (`--initial-cluster-state=auto`). In that mode, `initial` need not contain this member, and
-    /// `id` and `cluster_id` are unused.
+    /// Set with `--initial-cluster-state=auto`, which lets the member decide whether to bootstrap, join or rejoin. In
+    /// that mode, `initial` need not contain this member, and `id` and `cluster_id` are unused.
     pub(crate) auto: Option<AutoConfig>,
     /// Set if `--initial-cluster` lists several members, but is ignored because the data directory already holds a
     /// member. `initial` then contains only this member.
@@ -221,7 +221,7 @@ impl ListenConfig {
     /// member accepts clients only after its peers have connected.
     ///
     /// # Errors
-    /// `Shared`.
+    /// `UrlError::Shared` if a client URL and a peer URL bind the same address.
     pub fn check_separate_addresses(&self) -> Result<(), UrlError> {
         for client in &self.client {
             for peer in &self.peer {

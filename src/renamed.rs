@@ -56,8 +56,8 @@ pub mod console {
     pub use crate::tools::terminal::{print, print_error};
 }
 
-/// In earlier releases, `decklog::backup` implemented the command `decklog snapshot`. That path is the continuous
-/// backup's module, which re-exports this function for compatibility.
+/// In earlier releases, `decklog::backup` implemented the command `decklog snapshot`. That path is now the continuous
+/// backup's module, which re-exports the command's function for compatibility.
 pub mod backup {
     pub use crate::tools::snapshot::run;
 }

@@ -115,7 +115,7 @@ pub enum Error {
     Discovery(#[from] discovery::Error),
     #[error("cannot join the cluster: {0}")]
     FirstStart(String),
-    /// The message repeats etcd's wording, because Bitnami's scripts search the log output for it.
+    /// The message repeats etcd's wording, because the scripts of Bitnami's etcd image search the log output for it.
     #[error(
         "member {:x}: the member has been permanently removed from the cluster; to add it back, wipe its data \
          directory and start it with --rejoin", .0.0
@@ -126,8 +126,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns the error for a refused startup. It reuses `Stage`, because adding a variant to this public enum would
-    /// break its users.
+    /// Returns the error for a refused startup. It reuses the `Stage` variant, because adding a variant to this public
+    /// enum would break its users.
     fn startup_refused(reason: String) -> Self {
         Self::Stage { stage: "startup", reason }
     }

@@ -68,8 +68,8 @@ impl Tables {
         [self.leases.rows(), self.alarms.rows(), self.auth.rows()].concat()
     }
 
-    /// Returns the rows that have changed since the last call. Alarm rows are not included, because `Alarms` returns
-    /// them directly from each change.
+    /// Returns the table rows that have changed since the last call. Alarm rows are not included, because each method
+    /// that changes an alarm returns its rows directly.
     pub fn take_rows(&self) -> Vec<TableWrite> {
         let mut rows = self.leases.take_rows();
         rows.append(&mut self.members.take_rows());

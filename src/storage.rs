@@ -160,8 +160,9 @@ impl<'a> PairSlice<'a> {
 /// A callback that receives one key-value pair per call, or `None` if the requested change does not exist.
 pub type VisitPair<'a> = dyn FnMut(Option<PairSlice<'_>>) + 'a;
 
-/// A deferred check of a copy of the database rows, which may run on any thread. Returns `true` if the rows are intact,
-/// `false` if the copy could not be made or opened (usually for lack of space), and `Damaged` if they are corrupt.
+/// A deferred integrity check of a copy of the embedded database's rows, which may run on any thread. Returns `true` if
+/// the rows are intact, `false` if the copy could not be made or opened (usually for lack of space), and `Damaged` if
+/// they are corrupt.
 type RowCheck = Box<dyn FnOnce() -> Result<bool, Error> + Send>;
 
 /// A callback that receives the key and value of a database row.
@@ -228,8 +229,9 @@ pub trait Store: Send + Sync + 'static {
         keep: &mut dyn FnMut(&StoredChange) -> bool,
     ) -> Result<Option<FullRevision>, Error>;
 
-    /// Removes changes as `retain` does, but only within `ranges`, which must be sorted and must not overlap. Changes
-    /// outside the ranges are kept without calling `keep`, and need not be read.
+    /// Removes the changes in `from..=through` for which `keep` returns `false`, as `retain` does, but only within
+    /// `ranges`, which must be sorted and must not overlap. Changes outside the ranges are kept without calling `keep`,
+    /// and need not be read.
     fn retain_within(
         &self,
         ranges: &[Range<Revision>],
@@ -316,9 +318,9 @@ pub trait Store: Send + Sync + 'static {
         false
     }
 
-    /// Runs one step of reclaiming block file space. Returns `false` if there was nothing to do. Unlike
-    /// `free_deferred_space`, it returns errors, and expects the caller to report verified values through
-    /// `note_verified`.
+    /// Runs one step of reclaiming the space of removed changes in block files. Returns `false` if there was nothing to
+    /// do. Unlike `free_deferred_space`, it returns errors. It also expects the caller to verify the stored values
+    /// after startup, and to report its progress through `note_verified`.
     #[doc(hidden)]
     fn clean(&self) -> Result<bool, Error> {
         Ok(self.free_deferred_space())
@@ -356,7 +358,7 @@ pub trait Store: Send + Sync + 'static {
     fn defragment(&self, bytes: u64) -> Result<bool, Error>;
 }
 
-/// Visits about `CHUNK_BYTES` of the changes in `range`. Returns the revision at which the next call continues, or
+/// Visits one chunk (about 1 MiB) of the changes in `range`. Returns the revision at which the next call continues, or
 /// `None` when finished.
 pub(crate) fn scan_chunk(
     store: &(impl Store + ?Sized),
@@ -377,12 +379,12 @@ pub(crate) fn scan_chunk(
 /// Size of a revision key in etcd's backend, which each change adds to the logical size.
 pub(crate) const CHANGE_KEY_BYTES: u64 = 17;
 
-/// Returns the bytes that a change adds to `Sizes::in_use`.
+/// Returns the bytes that a change adds to the store's logical size (`dbSizeInUse`).
 fn change_size(change: &StoredChange) -> u64 {
     CHANGE_KEY_BYTES + change.pair.len() as u64
 }
 
-/// Returns the bytes that a table row adds to `Sizes::in_use`.
+/// Returns the bytes that a table row adds to the store's logical size (`dbSizeInUse`).
 fn row_size(key: &[u8], value: &[u8]) -> u64 {
     (key.len() + value.len()) as u64
 }

@@ -52,8 +52,9 @@ pub fn run_tool(binary: &Path, args: &[OsString]) -> Option<ExitCode> {
     match Tool::named(word) {
         Some(tool) => {
             let code = run(tool, rest.to_vec());
-            // A suggestion repeats the command line. etcdctl's arguments may be secret values, and scripts expect the
-            // output of upstream etcdctl, so `ctl` suggests only on a terminal.
+            // After a TLS failure, the command line is printed again with suggested certificates. etcdctl's arguments
+            // may be secret values, and scripts expect the output of upstream etcdctl, so `ctl` prints this only on a
+            // terminal.
             let may_suggest = !matches!(tool, Tool::Ctl) || std::io::stderr().is_terminal();
             if code != ExitCode::SUCCESS && may_suggest && tls_failure::blocked_all_connections() {
                 host_certificates::suggest(binary, args);

@@ -241,7 +241,7 @@ mod generated {
     pub mod etcdserverpb {
         tonic::include_proto!("etcdserverpb");
     }
-    /// The service behind `decklog move`.
+    /// The gRPC service behind `decklog move`, which migrates a cluster between etcd and Decklog.
     pub mod moving {
         tonic::include_proto!("decklogmove");
     }
@@ -249,7 +249,7 @@ mod generated {
     pub mod size {
         tonic::include_proto!("decklogsize");
     }
-    /// The service behind `decklog du` and `decklog top`.
+    /// The gRPC service behind `decklog du` and `decklog top`, which report space usage and load.
     pub mod usage {
         tonic::include_proto!("decklogusage");
     }

@@ -1,6 +1,6 @@
 //! etcd's v2 HTTP API, implemented as a client of the v3 services. It owns no data, and has no commands of its own in
-//! the raft log. The front end checks hosts and origins, and cancels the waits of disconnected clients. docs/v2.md
-//! describes the API.
+//! the raft log. The front end checks hosts and origins, and cancels the `wait=true` requests of disconnected clients.
+//! docs/v2.md describes the API.
 
 mod access;
 mod error;

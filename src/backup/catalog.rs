@@ -16,13 +16,14 @@ pub(crate) struct Timeline {
     pub number: u64,
     /// The unbroken ranges of restore points, oldest first. Restore points are missing between any two of them.
     pub spans: Vec<Span>,
-    /// The newest segment that can be read, or `None` if none was found.
+    /// The timeline's newest change log segment that can be read, or `None` if none was found.
     pub head: Option<Segment>,
-    /// Number of the oldest segment, which is 1 until the timeline is pruned.
+    /// Number of the oldest change log segment, which is 1 until old segments are pruned.
     pub first_segment: u64,
     /// Number of the newest segment, whether or not it can be read.
     pub last_segment: u64,
-    /// Defects found in the objects that the listing read. Other objects may be defective as well.
+    /// Defects of the backup objects that were read while listing this timeline. Other objects may be defective as
+    /// well.
     pub defects: Vec<Error>,
     /// Names of the manifests that do not exist because their full backup is in progress or was interrupted.
     pub unfinished: Vec<String>,
@@ -30,12 +31,12 @@ pub(crate) struct Timeline {
 
 /// An unbroken range of restore points: a full backup and the segments that follow it without a gap.
 pub(crate) struct Span {
-    /// The full backups within the span, oldest first. Never empty.
+    /// The full backups within this unbroken range of restore points, oldest first. Never empty.
     pub full_backups: Vec<FullBackup>,
     pub last_segment: u64,
     pub end: RestorePoint,
-    /// The defect of the object that should continue the span. `None` if the span ends at a gap or at the end of the
-    /// timeline.
+    /// The defect of the missing or unusable segment that cuts this range of restore points short. `None` if the range
+    /// ends at a gap (entries that were never backed up) or at the end of the timeline.
     pub broken_by: Option<Error>,
 }
 
@@ -82,7 +83,7 @@ impl Archive {
         Ok(timelines)
     }
 
-    /// Lists one timeline.
+    /// Lists the restore points and defective objects of one timeline (the backed-up history of one cluster).
     ///
     /// # Errors
     /// The target cannot be accessed.
@@ -113,8 +114,8 @@ impl Archive {
                 Err(error) => defects.push(error.into_defect()?),
             }
         }
-        // List the segments after the full backups. In the opposite order, a running server could add a full backup
-        // whose segment is not in the list.
+        // List the full backups first and the segments second. In the opposite order, a running server could add a full
+        // backup whose segment is not in the list.
         let segments = self.segments_from(number, 0)?;
         let last = segments
             .last()
@@ -175,8 +176,8 @@ impl Archive {
         }
         let missing = || ObjectDefect::Missing.at(&names::segment(full_backup.timeline, last + 1));
         let (mut end, mut broken_by) = (full_backup.header.end, (last < newest).then(missing));
-        // A full backup is written after its segment. If that segment and all later ones are missing, the change log
-        // was lost.
+        // A full backup is written only after the segment with the same number. If that segment and all later ones are
+        // missing, the change log was lost.
         if segments.last().is_none_or(|newest| *newest < full_backup.number) {
             broken_by =
                 Some(ObjectDefect::Missing.at(&names::segment(full_backup.timeline, full_backup.number)));
@@ -187,8 +188,9 @@ impl Archive {
                     end = segment.header.end;
                     break;
                 }
-                // This segment belongs to a later run, so a gap separates it from the full backup. Continue with the
-                // last segment before that run.
+                // This segment belongs to a later run (a sequence of segments without missing entries) than the full
+                // backup, so it cannot be restored from that full backup. Continue with the last segment before that
+                // run.
                 Ok(segment) => {
                     (last, broken_by) = (segment.header.run.clamp(full_backup.number + 1, last) - 1, None)
                 }

@@ -68,13 +68,15 @@ impl Segment {
         u64::from_str_radix(&self.header.cluster, 16).ok()
     }
 
-    /// Checks whether this segment is the first of its run, which means that entries may be missing before it.
+    /// Checks whether this segment starts a new run (a sequence of segments without missing entries), which means that
+    /// entries may be missing before it.
     pub fn starts_run(&self) -> bool {
         self.header.run == self.number
     }
 
-    /// Checks whether no entries are missing between this segment and an earlier one whose header has the given `run`
-    /// and `log_bytes`.
+    /// Checks whether no entries are missing between this segment and an earlier one. `run` and `log_bytes` come from
+    /// the earlier segment's header: the number of the first segment in its unbroken sequence, and the cumulative size
+    /// of all entries up to its end.
     pub(super) fn follows_without_gap(&self, run: u64, log_bytes: u64) -> bool {
         self.header.run == run && log_bytes.checked_add(self.bytes) == Some(self.header.log_bytes)
     }
@@ -121,7 +123,7 @@ impl Archive {
             object::seal(&name, &header, &chunks.iter().map(Bytes::as_ref).collect::<Vec<_>>(), &self.keys);
         let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
         // Release the chunks before the upload. While a slow target blocks this call, they would keep entries in memory
-        // that the entry buffer has already dropped.
+        // that the backup writer has already dropped from its size-limited buffer.
         drop(chunks);
         self.target.create(&name, object)?;
         Ok(Segment { timeline, number, digest, key: self.key_id().map(str::to_owned), bytes, header })

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::{MAX_KNOWN_REVISION, REVISION_STEP, RestorePoint, RestoreTarget, describe_point};
 use crate::base::hex::hex;
 
-/// Added to a restored cluster's start revision if an unreadable timeline may have higher revisions than are known. It
-/// covers the revision bumps of 500 restores.
+/// Added to a restored cluster's start revision if an unreadable timeline may have higher revisions than are known.
+/// Each restore raises the revision, and this amount covers 500 restores.
 const UNKNOWN_REVISION_BUMP: i64 = 1000 * REVISION_STEP;
 
 /// The facts about a backup that are needed to choose what to restore.
@@ -21,8 +21,8 @@ const UNKNOWN_REVISION_BUMP: i64 = 1000 * REVISION_STEP;
 pub(crate) struct BackupSummary {
     /// All timelines, oldest first.
     pub timelines: Vec<TimelineSummary>,
-    /// The highest revision at which initial members have started a restored cluster, or 0. They record the revision in
-    /// the backup before they serve clients.
+    /// The highest revision at which a cluster has started after bootstrapping from this backup, or 0. Its initial
+    /// members record that revision in the backup before they serve clients.
     pub restored_revision: i64,
 }
 
@@ -40,16 +40,18 @@ pub(crate) struct TimelineSummary {
     pub restorable: Option<RestorePoint>,
     /// The reason why the timeline cannot be restored up to its end, if it cannot.
     pub defect: Option<String>,
-    /// How the timeline started. `None` if a release that does not record the origin has written to it.
+    /// How the timeline started, such as by a restore or from a copied data directory. `None` if a Decklog release that
+    /// does not record this has written to the timeline.
     pub origin: Option<TimelineOrigin>,
 }
 
-/// How a timeline started. Every segment header repeats the origin, so that it survives pruning.
+/// How a timeline (one cluster's history in the backup) started. Every segment header repeats this information, so that
+/// it survives the pruning of old segments.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct TimelineOrigin {
-    /// Hash of the cluster token and the initial peer URLs in the flags. It distinguishes a restore drill from
-    /// production.
+    /// Hash of the cluster token and the initial peer URLs of the cluster that started the timeline. It distinguishes a
+    /// test cluster that was restored from the backup from the production cluster.
     #[serde(rename = "founders")]
     pub initial_cluster_hash: u64,
     /// The timelines that this one superseded through a restore or a forced recovery. Empty if the cluster started
@@ -78,21 +80,22 @@ pub(crate) enum RestoreChoice {
 #[derive(Clone, Debug)]
 pub(crate) struct RestoreCandidate {
     pub target: RestoreTarget,
-    /// The value of `--accept-restore` with which an operator selects this candidate.
+    /// The value of `--accept-restore` with which an operator confirms restoring this candidate's restore point.
     pub code: String,
 }
 
 impl BackupSummary {
-    /// Chooses what to restore. `initial_cluster_hash` identifies the cluster to be created, as in `TimelineOrigin`.
-    /// `code` is the value of `--accept-restore`, if the operator gave one.
+    /// Chooses what to restore. `initial_cluster_hash` is the hash of the new cluster's token and initial peer URLs.
+    /// `code` is the value of `--accept-restore`, with which an operator confirms a restore point, if one was given.
     pub fn choose(&self, initial_cluster_hash: u64, code: Option<&str>) -> RestoreChoice {
         if let Some(target) = self.accepted_target(code) {
             return RestoreChoice::Target(target);
         }
         let (mut reasons, mut candidates) = (self.doubts(initial_cluster_hash), self.candidates());
-        // Any `--accept-restore` code that gets here does not match the backup. If a timeline has reached the code's
-        // start revision, the code has been used and was merely left in the flags. If none has, the operator still
-        // wants that restore point, and must not silently get the latest one instead.
+        // An `--accept-restore` code names a restore point and the revision at which the restored cluster starts. Any
+        // code that gets here does not match the backup. If a timeline has reached the code's start revision, the code
+        // has been used and was merely left in the flags. If none has, the operator still wants that restore point, and
+        // must not silently get the latest one instead.
         let max_saved_revision =
             self.timelines.iter().filter_map(|it| Some(it.extent?.1.revision)).max().unwrap_or(0);
         if let Some(wanted) =
@@ -117,13 +120,14 @@ impl BackupSummary {
         }
     }
 
-    /// Returns the restore target that an `--accept-restore` code specifies, provided that the backup has not changed
-    /// since the code was shown.
+    /// Returns the restore point and start revision named by `code`, the value of `--accept-restore`, provided that the
+    /// backup has not changed since the code was shown to the operator.
     pub fn accepted_target(&self, code: Option<&str>) -> Option<RestoreTarget> {
         target_in_code(code?).filter(|target| Some(self.candidate(*target).code.as_str()) == code)
     }
 
-    /// Returns a candidate for the newest restorable point of each timeline that has one.
+    /// Returns the restores that an operator can choose from: one for the newest restorable point of each timeline that
+    /// has one.
     fn candidates(&self) -> Vec<RestoreCandidate> {
         let targets = self
             .timelines
@@ -136,8 +140,8 @@ impl BackupSummary {
         RestoreCandidate { target, code: format!("{target}:{}", self.fingerprint(&target.to_string())) }
     }
 
-    /// Returns eight hex digits that tie `subject` to the current content of the backup. The empty segments of an idle
-    /// cluster do not change the result.
+    /// Returns a hash, as eight hex digits, of `subject` and the current content of the backup. The empty segments that
+    /// an idle cluster writes do not change the result.
     pub fn fingerprint(&self, subject: &str) -> String {
         let mut text = format!("{subject} {}", self.restored_revision);
         for timeline in &self.timelines {
@@ -148,7 +152,8 @@ impl BackupSummary {
         hex(&digest(&SHA256, text.as_bytes()).as_ref()[..4])
     }
 
-    /// Returns the restore target for a new cluster that starts with the state at `point` of `timeline`.
+    /// Returns the parameters for restoring a new cluster from `point` of `timeline`, including the revision at which
+    /// that cluster starts.
     pub fn restore_target(&self, timeline: u64, point: &RestorePoint) -> RestoreTarget {
         let RestorePoint { index, revision, .. } = *point;
         RestoreTarget { timeline, index, revision, start_revision: self.start_revision_above(revision) }
@@ -172,8 +177,8 @@ impl BackupSummary {
             .map(|timeline| timeline.number)
     }
 
-    /// Returns how much to add to the start revision on account of an unreadable timeline, for restores in which no
-    /// operator can pass `--bump-revision`. Returns 0 if there is no such timeline.
+    /// Returns how much to add to a restored cluster's start revision because an unreadable timeline may hold higher
+    /// revisions, or 0 if there is no such timeline. Used for restores in which no operator can pass `--bump-revision`.
     pub fn unknown_revision_bump(&self) -> i64 {
         self.unknown_timeline().map_or(0, |_| UNKNOWN_REVISION_BUMP)
     }
@@ -220,9 +225,10 @@ impl BackupSummary {
         let Some((newest, earlier)) = self.timelines.split_last() else { return Vec::new() };
         let hash_of = |it: &TimelineSummary| it.origin.as_ref().map(|origin| origin.initial_cluster_hash);
         let reasons = earlier.iter().filter_map(|old| {
-            // A drill restores from production, so its timeline claims to supersede production's. Normally production's
-            // next segment disproves that claim. If production was lost before writing another segment, only the
-            // initial cluster hash distinguishes the drill from a real recovery.
+            // A test cluster restored from the production backup writes a timeline that claims to supersede
+            // production's. Normally production's next segment disproves that claim. If production was lost before
+            // writing another segment, only the hash of the cluster token and initial peer URLs distinguishes the test
+            // from a real recovery.
             let is_other_cluster =
                 hash_of(newest).is_some_and(|it| it != initial_cluster_hash && Some(it) != hash_of(old));
             let why = newest
@@ -260,8 +266,8 @@ impl TimelineSummary {
     fn doubt_about(&self, old: &Self) -> Option<&'static str> {
         let has_continued = match (&self.origin, self.extent, old.extent) {
             (Some(_), ..) => self.replaced_end(old).map(|segment| segment != old.last_segment),
-            // Timelines written by earlier releases have no origin. For those, a large revision jump shows that the
-            // timeline was started by a restore.
+            // Timelines written by earlier releases do not record which timelines they superseded. For those, a large
+            // revision jump shows that the timeline was started by a restore.
             (None, Some((first, _)), Some((_, end))) => (first.revision.saturating_sub(end.revision)
                 >= REVISION_STEP / 2)
                 .then_some(end.time > first.time),
@@ -274,8 +280,8 @@ impl TimelineSummary {
         }
     }
 
-    /// Returns the last segment that `old` had when this timeline superseded it, or `None` if the origin does not list
-    /// `old`.
+    /// Returns the number of the last segment that the timeline `old` had when this timeline superseded it, or `None`
+    /// if this timeline does not record having superseded `old`.
     fn replaced_end(&self, old: &Self) -> Option<u64> {
         let refers_to_old = |end: &&TimelineEnd| {
             end.timeline == old.number && end.cluster.zip(old.cluster).is_none_or(|(one, other)| one == other)

@@ -10,7 +10,8 @@ pub(crate) fn format_interval(earlier: i64, later: i64) -> String {
     humantime::format_duration(std::time::Duration::from_secs(seconds)).to_string()
 }
 
-/// Formats a timestamp in the local time zone. `--time` parses the result without loss of precision.
+/// Formats a timestamp in the local time zone. The result can be passed to `decklog restore --time` without loss of
+/// precision.
 pub(crate) fn format_time(time: i64) -> String {
     let local = DateTime::from_timestamp_micros(time).map(|time| time.with_timezone(&Local));
     local.map_or_else(|| time.to_string(), |time| time.format("%Y-%m-%d %H:%M:%S%.6f %:z").to_string())

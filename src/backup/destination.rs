@@ -26,8 +26,8 @@ pub(super) enum ArchiveTarget {
 
 impl ArchiveTarget {
     /// Enables retries of failed S3 reads: once S3 has responded, a failed read is retried for several minutes and
-    /// reported to `warn`. This suits command-line tools, which would have to start over. A server has its own retries,
-    /// and must report failures immediately.
+    /// reported to `warn`. This suits command-line tools, which would otherwise have to start over. A Decklog server
+    /// has its own retries, and must report failures immediately.
     pub fn wait_out_outages(&mut self, warn: fn(&str)) {
         if let Self::S3(bucket) = self {
             bucket.wait_out_outages(warn);

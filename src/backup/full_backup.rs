@@ -27,8 +27,8 @@ use crate::state::mvcc::etcd_pair;
 use crate::state::snapshot::{self, SnapshotSource};
 use crate::storage::TableWrite;
 
-/// Approximate content size of one part. Writing a part needs three times this much memory: for the content, the
-/// encoded object, and the copy that is read back.
+/// Approximate content size of one part (one of the objects that make up a full backup). Writing a part needs three
+/// times this much memory: for the content, the encoded object, and the copy that is read back to verify it.
 const PART_BYTES: usize = 2 << 20;
 /// Time allowed for writing one part. A full backup blocks compaction, so a slow target must not prolong it
 /// indefinitely.
@@ -36,24 +36,25 @@ const PART_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for a whole full backup, extended by one second for every `MIN_BYTES_PER_SECOND` bytes written.
 const FULL_BACKUP_TIMEOUT: Duration = Duration::from_secs(600);
 const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
-/// Delays between attempts to write one object, in seconds. Their total stays well below `PART_TIMEOUT`.
+/// Delays between attempts to write one object of a full backup, in seconds. Their total stays well below the time
+/// allowed for writing one part.
 const RETRY_SECONDS: [u64; 4] = [1, 2, 4, 8];
 
 /// The metadata of a full backup, stored unencrypted in the header of its manifest.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(expecting = "struct BaseHeader")]
 pub(crate) struct FullBackupHeader {
-    /// Digest of the segment at whose end the full backup was taken. `run`, `end` and `log_bytes` are copied from that
-    /// segment's header.
+    /// Digest of the change log segment at whose end the full backup was taken. The next three fields are copied from
+    /// that segment's header.
     pub segment: String,
     pub run: u64,
     pub end: RestorePoint,
     pub log_bytes: u64,
-    /// Total size of the content of all parts.
+    /// Total uncompressed size of the full backup's content, summed over all its parts.
     pub bytes: u64,
     pub parts: u64,
-    /// Whether the timestamp of `end` may be wrong. This field and `running_time` are copied from the segment at whose
-    /// end the full backup was taken.
+    /// Whether the timestamp of the full backup's restore point may be wrong. This field and `running_time` are copied
+    /// from the segment at whose end the full backup was taken.
     #[serde(default)]
     #[serde(rename = "is_end_unsure")]
     pub is_end_unreliable: bool,
@@ -63,9 +64,9 @@ pub(crate) struct FullBackupHeader {
 /// The content of the manifest object that completes a full backup.
 #[derive(Serialize, Deserialize)]
 struct Manifest {
-    /// The digest of each part.
+    /// The digest of each part (data object) of the full backup, in order.
     parts: Vec<String>,
-    /// Hash of the backed-up state (see `state_hash`), as computed by the member that wrote the full backup.
+    /// SHA-256 of the concatenated content of all parts, as computed by the member that wrote the full backup.
     state: String,
 }
 
@@ -85,14 +86,15 @@ impl FullBackup {
         names::full_backup_dir(self.timeline, self.number)
     }
 
-    /// Returns the time of this full backup on the timeline's running-time clock, which advances only while a writer is
-    /// up. Retention is measured on that clock.
+    /// Returns when this full backup was taken, on a clock that advances only while a member that writes the backup is
+    /// running. The retention period is measured on that clock.
     pub fn running_time(&self) -> i64 {
         self.header.running_time.unwrap_or(self.header.end.time)
     }
 }
 
-/// Computes the same hash as `state_hash`, from a sequence of effects in the order in which a full backup stores them.
+/// Computes the SHA-256 of a full backup's content, as recorded in its manifest, from the keys, leases, users and
+/// roles. They must be added in the order in which a full backup stores them.
 pub(super) struct EffectHash {
     context: Context,
     encoded: Vec<u8>,
@@ -129,7 +131,7 @@ pub(crate) fn state_hash(state: SnapshotSource) -> Result<String, Error> {
 }
 
 /// Encodes `state` as a full backup, passes the content of each part to `on_part`, and returns the hash of all content.
-/// Rows come first, then key-value pairs in revision order.
+/// The rows of the lease and auth tables come first, then key-value pairs in revision order.
 fn encode(
     mut state: SnapshotSource,
     on_part: &mut dyn FnMut(&[u8]) -> Result<(), Error>,
@@ -191,8 +193,9 @@ impl Archive {
     pub fn write_full_backup(&self, segment: &Segment, state: SnapshotSource) -> Result<FullBackup, Error> {
         let (timeline, number) = (segment.timeline, segment.number);
         self.write_parts_and_manifest(segment, state).inspect_err(|_| {
-            // Remove the parts only if there is no manifest. The manifest may have been created even though its request
-            // failed, for example if the response was lost.
+            // After a failure, remove the parts written so far, unless the manifest exists and thus completes the full
+            // backup. The manifest may have been created even though its request failed, for example if the response
+            // was lost.
             let is_complete = self.target.exists(&names::manifest(timeline, number));
             let removed = is_complete.and_then(|is_complete| {
                 if is_complete { Ok(()) } else { self.remove_full_backup(timeline, number) }
@@ -234,8 +237,8 @@ impl Archive {
         Ok(FullBackup { timeline, number, key: self.key_id().map(str::to_owned), header })
     }
 
-    /// Creates an object, verifies it by reading it back, and returns its digest. Retries transient errors, so that a
-    /// short outage does not waste the parts that are already written.
+    /// Creates one object of a full backup, verifies it by reading it back, and returns its digest. Retries transient
+    /// errors, so that a short outage does not waste the objects that are already written.
     fn write_checked(&self, name: &str, about: impl Serialize, content: &[u8]) -> Result<String, Error> {
         let (object, digest) = object::seal(name, about, &[content], &self.keys);
         let mut pauses = RETRY_SECONDS.into_iter();
@@ -283,8 +286,8 @@ impl Archive {
         Ok(self.open_manifest(full_backup)?.state)
     }
 
-    /// Reads a full backup and passes each effect to `on_effect`, along with the name of its part. Calls `on_read` once
-    /// per part.
+    /// Reads a full backup and passes each record (a key-value pair, or a lease or auth row) to `on_effect`, along with
+    /// the name of the part that holds it. Calls `on_read` once per part.
     pub(super) fn read_full_backup(
         &self,
         full_backup: &FullBackup,
@@ -294,8 +297,8 @@ impl Archive {
         self.read_parts(full_backup, on_read, &mut Err, on_effect)
     }
 
-    /// Reads a full backup as `read_full_backup` does, but reports each defective part to `on_defect`. If that callback
-    /// returns `Ok`, the part is skipped and reading continues.
+    /// Reads a full backup and passes each record to `on_effect`. Reports each missing or unusable part to `on_defect`.
+    /// If that callback returns `Ok`, the part is skipped and reading continues.
     pub(super) fn read_parts(
         &self,
         full_backup: &FullBackup,

@@ -24,7 +24,8 @@ pub(super) fn request(timeline: u64, segment: u64) -> String {
     format!("{TIMELINE}{timeline}/{REQUEST}{segment:010}")
 }
 
-/// Parses the file name of a request for a full backup, and returns the number of the segment after which it was made.
+/// Parses the name of a marker object with which an operator requests a full backup. Returns the number of the segment
+/// that was the newest at the time of the request.
 pub(super) fn requested_after(name: &str) -> Option<u64> {
     number(name.strip_prefix(REQUEST)?)
 }
@@ -33,7 +34,8 @@ pub(super) fn restore_marker(revision: i64) -> String {
     format!("{RESTORED}{revision}")
 }
 
-/// Parses the name of a restore marker, and returns the revision at which the restored cluster started.
+/// Parses the name of the `restored-REVISION` object that records a restore, and returns the revision at which the
+/// restored cluster started.
 pub(super) fn restore_marker_revision(name: &str) -> Option<u64> {
     number(name.strip_prefix(RESTORED)?)
 }

@@ -1,5 +1,6 @@
-//! The encoding that all segments, parts and manifests share. The header is readable without a key. In an encrypted
-//! object, the authentication tag also protects the header against modification.
+//! The encoding that all data objects of a backup share: change log segments, and the parts and manifests of full
+//! backups. The header is readable without a key. In an encrypted object, the authentication tag also protects the
+//! header against modification.
 //!
 //! ```text
 //! "decklog backup 1" LF | header as JSON | LF | zstd frame, perhaps encrypted | SHA-256 of all preceding bytes
@@ -16,7 +17,8 @@ use super::key::BackupKeys;
 use super::{Error, ObjectDefect};
 use crate::base::hex::hex;
 
-/// Maximum size of an object, and of its decompressed content. It exceeds the size of the largest command.
+/// Maximum size of a backup object, and of its decompressed content. It exceeds the size of the largest command in the
+/// raft log.
 pub(crate) const MAX_OBJECT_BYTES: usize = 1 << 30;
 const MAGIC: &str = "decklog backup ";
 const FORMAT: u32 = 1;
@@ -84,8 +86,10 @@ fn compress(chunks: &[&[u8]], bytes: usize, out: &mut Vec<u8>) -> io::Result<()>
 }
 
 impl<A: DeserializeOwned> StoredObject<A> {
+    /// Verifies a downloaded object's digest and name, and decodes its header.
+    ///
     /// # Errors
-    /// `Unusable`.
+    /// `Unusable` if the object is damaged, was written under another name, or has a newer format.
     pub fn parse(name: &str, mut bytes: Bytes) -> Result<Self, Error> {
         let checksum = bytes.split_off(bytes.len().saturating_sub(SHA256_OUTPUT_LEN));
         if digest(&SHA256, &bytes).as_ref() != checksum {
@@ -99,8 +103,8 @@ impl<A: DeserializeOwned> StoredObject<A> {
             Some(format) => return Err(ObjectDefect::NewerFormat(format).at(name)),
             None => return Err(Error::damaged(name, "it is not a backup object")),
         }
-        // Check the name before decoding `about`. A swapped object of another kind has different fields, and would be
-        // misreported as damaged.
+        // Check the name in the header before decoding the metadata that depends on the kind of object. An object of
+        // another kind that was put in this one's place has different fields, and would be misreported as damaged.
         let named: ObjectHeader<serde::de::IgnoredAny> = decode(name, second)?;
         if named.name != name {
             return Err(ObjectDefect::Swapped(named.name).at(name));
@@ -109,7 +113,8 @@ impl<A: DeserializeOwned> StoredObject<A> {
         Ok(Self { header, bytes, body_start, digest: hex(&checksum) })
     }
 
-    /// Returns the kind-specific metadata in the header. It is authenticated only once `content` has succeeded.
+    /// Returns the header metadata specific to this kind of object. In an encrypted object, it is authenticated only
+    /// once the body has been decrypted successfully.
     pub fn about(&self) -> &A {
         &self.header.about
     }
@@ -123,8 +128,10 @@ impl<A: DeserializeOwned> StoredObject<A> {
         self.header.encryption.as_ref().map(|encryption| encryption.key.as_str())
     }
 
+    /// Decrypts the object's body if it is encrypted, and decompresses it.
+    ///
     /// # Errors
-    /// `Unusable`.
+    /// `Unusable` if the body is damaged, or its encryption does not match `keys`.
     pub fn content(&self, keys: &BackupKeys) -> Result<Bytes, Error> {
         let (name, (header, body)) = (&self.header.name, self.bytes.split_at(self.body_start));
         let decrypted = match (&self.header.encryption, keys.active()) {

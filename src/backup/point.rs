@@ -10,13 +10,13 @@ use super::{Bounds, RestorePoint, Timeline};
 pub(crate) const REVISION_STEP: i64 = 1_000_000_000;
 /// The upper limit for revisions in a store.
 const MAX_REVISION: i64 = 1 << 62;
-/// The limit of `--bump-revision` for a snapshot file.
+/// The largest `--bump-revision` allowed when restoring a snapshot file.
 pub(crate) const MAX_FILE_BUMP: i64 = MAX_REVISION / 2;
-/// A restore starts above every known revision up to this limit. The limit exceeds `MAX_FILE_BUMP` by more revisions
-/// than a cluster can ever write.
+/// A restored cluster starts above every revision in the backup, but higher revisions count as this value. It exceeds
+/// the largest `--bump-revision` of a snapshot restore by more revisions than a cluster can ever write.
 pub(crate) const MAX_KNOWN_REVISION: i64 = MAX_REVISION / 4 * 3;
-/// The limit of `--bump-revision` for a continuous backup. Added to `MAX_KNOWN_REVISION`, it stays below
-/// `MAX_REVISION`.
+/// The largest `--bump-revision` allowed when restoring a continuous backup. Even when added to the highest revision
+/// that a restore takes from a backup, it stays below the store's revision limit.
 pub(crate) const MAX_BUMP: i64 = MAX_REVISION / 8;
 
 /// Specifies the state with which a restored cluster starts: a restore point within a timeline, and the cluster's first
@@ -39,8 +39,8 @@ impl RestoreTarget {
         (self.index, self.revision) == (point.index, point.revision)
     }
 
-    /// Returns this restore target with its start revision increased by `bump`, rounded up to a multiple of
-    /// `REVISION_STEP`. `bump` must not exceed `MAX_BUMP`.
+    /// Returns a copy in which the restored cluster starts at a higher revision. The increase is `bump` rounded up to a
+    /// multiple of one billion (`REVISION_STEP`). `bump` must not exceed `MAX_BUMP`, the limit of `--bump-revision`.
     pub fn bumped(self, bump: i64) -> Self {
         Self {
             start_revision: self.start_revision + (bump + REVISION_STEP - 1) / REVISION_STEP * REVISION_STEP,
@@ -49,8 +49,8 @@ impl RestoreTarget {
     }
 
     /// Returns the later timelines whose clusters may already have been restored from this restore point, each with the
-    /// restore target that it would have used. Their revisions have increased this target's start revision, so a member
-    /// that should join one of those clusters needs the returned target instead.
+    /// `--point` value that its restore would have used. A new restore starts above those timelines' revisions, so a
+    /// member that should join one of those clusters needs the returned value instead of `self`.
     pub fn earlier_restores(self, timelines: &[Timeline]) -> Vec<(u64, Self)> {
         let source_extent =
             timelines.iter().find(|timeline| timeline.number == self.timeline).and_then(Timeline::extent);

@@ -26,8 +26,8 @@ impl Archive {
         Ok(None)
     }
 
-    /// Creates a marker object that requests a new full backup from the timeline's writer. `last` is the timeline's
-    /// newest segment.
+    /// Creates a marker object that asks the member writing this timeline for a new full backup. `last` is the number
+    /// of the timeline's newest segment.
     pub fn request_full_backup(&self, timeline: u64, last: u64) -> Result<(), Error> {
         let text = Bytes::from_static(b"A request for a new base, by: decklog backup request-base\n");
         match self.target.create(&names::request(timeline, last), text) {
@@ -87,7 +87,8 @@ impl Archive {
             let Some(full_backup) = self.usable_full_backup(timeline, *number)?.filter(is_expired) else {
                 continue;
             };
-            // Keeping the oldest full backup deletes no other one, so it need not be verified first.
+            // Deleting older full backups requires verifying the one that is kept. If that one is the oldest, no full
+            // backup is deleted, so skip the verification.
             let checked = if *number == full_backups[0] {
                 Ok(())
             } else {

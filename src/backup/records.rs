@@ -37,9 +37,10 @@ const REMOVAL: u8 = 4;
 /// The tables that a backup includes, indexed by their number in the encoding. Members and alarms are left out because
 /// they belong to one cluster, and a restore creates a new cluster.
 pub(super) const TABLES: [Table; 2] = [Table::Lease, Table::Auth];
-/// Maximum encoded size of an effect, excluding its key-value pair or its row's key and value.
+/// Maximum encoded size of an effect (a change to one key, or to a lease or auth row), excluding its key-value pair or
+/// its row's key and value.
 pub(crate) const EFFECT_BYTES: usize = 17;
-/// Encoded size of an entry, excluding its effects.
+/// Encoded size of a raft entry in a segment, excluding its effects (its changes to keys, leases, users and roles).
 pub(crate) const ENTRY_BYTES: usize = 36;
 const TRUNCATED: &str = "a record is truncated";
 
@@ -50,8 +51,8 @@ pub(crate) struct RestorePoint {
     pub index: u64,
     pub term: u64,
     pub revision: i64,
-    /// When a member applied the entry, or confirmed that no later entry had been committed, in microseconds since
-    /// 1970.
+    /// When a member applied the raft entry of this restore point, or confirmed that no later entry had been committed,
+    /// in microseconds since 1970.
     pub time: i64,
 }
 
@@ -97,7 +98,8 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &StoredChange) {
     });
 }
 
-/// Appends an encoded row effect to `out`. Appends nothing if backups do not include the row's table.
+/// Encodes a write or removal of a table row and appends it to `out`. Appends nothing unless the row is in the lease or
+/// auth table, the only tables that backups include.
 pub(crate) fn put_row(out: &mut Vec<u8>, row: &TableWrite) {
     let Some((number, _)) = (0..).zip(TABLES).find(|(_, table)| *table == row.table) else { return };
     out.put_u8(if row.value.is_some() { ROW } else { REMOVAL });

@@ -20,8 +20,8 @@ use crate::wire::KeyValue;
 /// A segment with its entries, each of which is the restore point after the entry and its encoded effects.
 type ReadSegment = Result<(Segment, Vec<(RestorePoint, Bytes)>), Error>;
 
-/// Inclusive limits at which a replay stops. The replay applies every command before the first one that exceeds a
-/// limit. An unreliable timestamp never counts as exceeding the time limit.
+/// Inclusive limits at which the replay of a backup stops. The replay applies every command before the first one that
+/// exceeds a limit. A timestamp that is marked as unreliable never counts as exceeding the time limit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
     pub index: u64,
@@ -50,15 +50,18 @@ pub(crate) struct Replay {
     /// The latest replayed restore point that has a reliable timestamp. The end of an empty segment counts as a restore
     /// point.
     pub last_reliable: Option<RestorePoint>,
-    /// Whether the replayed state includes effects with unreliable timestamps that come after `last_reliable`.
+    /// Whether the replayed state includes changes with unreliable timestamps after the latest reliably timestamped
+    /// restore point. If so, it is unknown at what time the cluster had this state.
     pub has_unreliable_effects: bool,
-    /// The first restore point with a reliable timestamp beyond the time limit, if that stopped the replay.
+    /// If the replay stopped at the requested time, the first restore point with a reliable timestamp after that time.
     pub next_reliable: Option<RestorePoint>,
-    /// The defect of the segment that stopped the replay before it reached its bounds.
+    /// If a missing or unusable segment stopped the replay before the requested restore point, the error for that
+    /// segment.
     pub broken_by: Option<Error>,
     /// The first segment of each hole (a range of lost segments) that the replay skipped because it held no entries.
     pub skipped_holes: Vec<u64>,
-    /// The numbers of the segments that `--rescue` applied. `None` for a normal replay.
+    /// The numbers of the segments that were applied by `decklog restore --rescue`, which skips lost segments. `None`
+    /// for a normal replay.
     rescued_segments: Option<Vec<u64>>,
     rows: BTreeMap<(Table, Bytes), Bytes>,
     /// For each live key, the revision of its latest change and the encoded size of its key-value pair.
@@ -120,8 +123,9 @@ impl Archive {
             Effect::Change(change) if wanted.next_if_eq(&change.at).is_some() => on_change(change),
             _ => Ok(()),
         };
-        // A rescue skips defective parts. If a needed part has become defective since the first pass, its pairs stay in
-        // `wanted`, which causes an error at the end of this function.
+        // `decklog restore --rescue` skips defective parts of the full backup. If a needed part has become defective
+        // since the first pass over the backup, its key-value pairs are never found, which causes an error at the end
+        // of this function.
         let mut on_defect = |defect| if replay.rescued_segments.is_some() { Ok(()) } else { Err(defect) };
         self.read_parts(&replay.full_backup, &|| (), &mut on_defect, &mut on_effect)?;
         for segment in self.applied_segments(replay) {
@@ -153,7 +157,7 @@ impl Archive {
     ) -> Result<(), Error> {
         for segment in self.applied_segments(replay) {
             for (_, mut effects) in segment?.1 {
-                // The first pass has validated these records, so decoding fails only at the end of the effects.
+                // Building `replay` has already validated these records, so decoding fails only when none are left.
                 while let Ok(effect) = records::take_effect(&mut effects) {
                     if let Effect::Change(change) = effect
                         && change.at.main.0 <= replay.point.revision
@@ -166,7 +170,7 @@ impl Archive {
         Ok(())
     }
 
-    /// Computes the hash of the replayed state, which is comparable with the result of `state_hash`.
+    /// Computes the SHA-256 of the replayed state, which is comparable with the hash in a full backup's manifest.
     pub fn hash_of(&self, replay: &Replay) -> Result<String, Error> {
         let mut hash = EffectHash::default();
         replay.rows().for_each(|row| hash.add(&Effect::Row(row)));
@@ -198,7 +202,7 @@ impl Archive {
         self.chain(full_backup, last).try_for_each(|read| read.map(drop))
     }
 
-    /// Reads again the segments that the first pass of `replay` applied.
+    /// Reads the segments that were applied to build `replay` a second time.
     fn applied_segments<'a>(&'a self, replay: &'a Replay) -> Box<dyn Iterator<Item = ReadSegment> + 'a> {
         match &replay.rescued_segments {
             Some(numbers) => {
@@ -227,8 +231,8 @@ impl Archive {
                 };
                 let is_linked =
                     segment.header.previous.as_ref() == Some(&previous) && segment.header.run == run;
-                // After a hole of lost segments, the predecessor's digest is unknown. But `log_bytes` is the cumulative
-                // size of all entries, so it shows whether the lost segments held any.
+                // If lost segments precede this one, its link to the predecessor's digest cannot be checked. But each
+                // header records the cumulative size of all entries, which shows whether the lost segments held any.
                 match hole {
                     Some(defect) if !segment.follows_without_gap(run, log_bytes) => return Some(Err(defect)),
                     None if !is_linked => return Some(Err(ObjectDefect::OutOfChain.at(&segment.name()))),
@@ -312,9 +316,9 @@ impl Replay {
             while !effects.is_empty() {
                 let effect = records::take_effect(&mut effects)?;
                 if let Effect::Change(change) = &effect {
-                    // An entry may contain several commands, and the revision limit may fall between them. A command's
-                    // key changes precede its rows, so stopping at its first key change applies no part of that
-                    // command.
+                    // An entry may contain several commands, and the requested revision may fall between them. A
+                    // command's key changes precede its changes to leases, users and roles, so stopping at its first
+                    // key change applies no part of that command.
                     if change.at.main.0 > bounds.revision {
                         return Ok(false);
                     }
@@ -338,7 +342,7 @@ impl Replay {
     }
 
     /// Records that the replay has reached a restore point with a reliable timestamp. Returns whether that timestamp is
-    /// within the time limit.
+    /// no later than the requested time in `bounds`.
     fn advance_time(&mut self, reliable: RestorePoint, bounds: Bounds) -> bool {
         if reliable.time > bounds.time {
             self.next_reliable = Some(reliable);

@@ -10,9 +10,10 @@ use super::{
 
 /// The result of replaying a timeline as far as the given bounds allow.
 pub(crate) struct ReplayOutcome<'a> {
-    /// The newest restorable state within the bounds, and the span of restore points that contains it.
+    /// The newest restorable state up to the requested index, revision or time, and the unbroken range of restore
+    /// points that contains it.
     pub found: Option<(Replay, &'a Span)>,
-    /// The defects that prevented replays from newer full backups, newest first.
+    /// The errors of the full backups that were tried but could not be replayed, newest first.
     pub skipped: Vec<Error>,
 }
 
@@ -69,8 +70,8 @@ impl Timeline {
 }
 
 impl Archive {
-    /// Summarizes the backup from a listing of its timelines, without reading more objects. Each timeline's
-    /// `restorable` may therefore be too optimistic; `verified_summary` checks it.
+    /// Summarizes the backup from a listing of its timelines, without reading more objects. The newest restorable point
+    /// of each timeline may therefore be too optimistic; `verified_summary` checks it by reading the objects.
     pub fn summary(&self, timelines: &[Timeline]) -> Result<BackupSummary, Error> {
         let restored_revision =
             self.target.children("")?.iter().filter_map(|name| names::restore_marker_revision(name)).max();
@@ -109,8 +110,8 @@ impl Archive {
     }
 
     /// Creates a marker object which records that a restored cluster starts at `start_revision`. Even if that cluster
-    /// is lost before writing its first segment, the next restore then starts above this revision, and the same
-    /// `--accept-restore` code cannot be used again.
+    /// is lost before writing its first segment, the next restore then starts above this revision, and the
+    /// `--accept-restore` code with which an operator confirmed this restore cannot be used again.
     pub fn record_restore(&self, start_revision: i64) -> Result<(), Error> {
         let text = Bytes::from_static(b"A restored cluster began at the revision in this name.\n");
         match self.target.create(&names::restore_marker(start_revision), text) {

@@ -16,7 +16,8 @@ use super::{Archive, Error, Segment, Timeline};
 
 /// Clocks of healthy members differ by less than this many microseconds.
 pub(crate) const CLOCK_TOLERANCE: i64 = 1_000_000;
-/// A segment header lists at most this many clock regressions. Beyond that, the oldest ones are merged.
+/// A segment header lists at most this many clock regressions (places where the change log's timestamps jump
+/// backwards). Beyond that, the oldest ones are merged.
 const MAX_CLOCK_REGRESSIONS: usize = 8;
 
 /// The part of a segment header that describes the reliability of timestamps. The default value applies to segments
@@ -35,10 +36,11 @@ pub(crate) struct SegmentTimes {
     pub last_reliable: Option<RestorePoint>,
     #[serde(rename = "setbacks")]
     pub clock_regressions: Vec<ClockRegression>,
-    /// `clock_regressions` is complete for all segments after the one with this number. `None` if the segment's writer
-    /// kept no such list.
+    /// This header's list of clock regressions (backward jumps of timestamps) is complete for all segments after the
+    /// one with this number. `None` if the segment's writer kept no such list.
     pub checked_after: Option<u64>,
-    /// The segment's time on a clock that advances only while a writer is up. See `Segment::running_time`.
+    /// When the segment was written, in microseconds on a clock that advances only while a member that writes the
+    /// backup is running. The retention period is measured on that clock.
     pub running_time: Option<i64>,
 }
 
@@ -48,19 +50,20 @@ pub(crate) struct SegmentTimes {
 pub(crate) struct ClockRegression {
     pub before: RestorePoint,
     pub after: RestorePoint,
-    /// Number of the segment that contains `after`. `running_time` is the running time of that segment.
+    /// Number of the segment in which the timestamps jump backwards. The next field is that segment's time on the clock
+    /// that measures the retention period.
     pub segment: u64,
     pub running_time: i64,
 }
 
 impl ClockRegression {
-    /// Checks whether the regression makes any time from `first` to `last` ambiguous, because the change log passes
-    /// through it twice.
+    /// Checks whether this backward jump of timestamps makes any time from `first` to `last` ambiguous, because the
+    /// change log passes through that time twice.
     pub fn overlaps(&self, first: i64, last: i64) -> bool {
         first <= self.before.time && self.after.time <= last
     }
 
-    /// Returns a clock regression that covers every time that `self` or `newer` covers.
+    /// Merges two backward jumps of timestamps into one, whose range of ambiguous times covers those of both.
     fn merge(self, newer: Self) -> Self {
         let before = std::cmp::max_by_key(self.before, newer.before, |point| point.time);
         let after = std::cmp::min_by_key(self.after, newer.after, |point| point.time);
@@ -73,8 +76,9 @@ fn is_regression(before: &RestorePoint, after: &RestorePoint) -> bool {
 }
 
 impl SegmentTimes {
-    /// Fills in the clock regressions and the last reliable restore point of a new segment. Carries them over from the
-    /// `previous` segment, and checks the new segment's `reliable_points` for further regressions.
+    /// Fills in a new segment's list of clock regressions (backward jumps of timestamps) and its last reliably
+    /// timestamped restore point. Carries them over from the `previous` segment, and checks the new segment's
+    /// `reliable_points` for further regressions.
     pub fn continue_from(
         &mut self,
         previous: Option<&Segment>,
@@ -126,8 +130,8 @@ impl Segment {
 }
 
 impl Archive {
-    /// Returns all clock regressions in a timeline. Calls `on_read` for each segment that has to be read. Defective
-    /// segments are skipped, because no restore uses them.
+    /// Returns all clock regressions (backward jumps of timestamps) in a timeline. Calls `on_read` for each segment
+    /// that has to be read. Defective segments are skipped, because no restore uses them.
     ///
     /// # Errors
     /// The target cannot be accessed.

@@ -32,7 +32,8 @@ pub(crate) const SMALL_BYTES: usize = 16 << 10;
 /// The memory that is charged for an open stream, or for a call that waits for events, such as Lock.
 pub(crate) const STREAM_BYTES: usize = 16 << 10;
 
-/// Caps the pools for requests and writes. With larger pools, writes would only wait longer in the proposal queue.
+/// Caps the memory pools for requests and writes. With larger pools, writes would only wait longer in the proposal
+/// queue.
 const MAX_REQUESTS_BYTES: usize = 128 << 20;
 const MAX_WRITES_BYTES: usize = 64 << 20;
 /// Caps one connection's share of a pool, because its unread requests must fit into the HTTP/2 flow-control window.
@@ -53,8 +54,8 @@ enum PoolKind {
     Events,
 }
 
-/// A category of memory use. A connection has a separate share and wait queue for each lane, even if several lanes draw
-/// from the same pool.
+/// A category of memory use in the memory budget. For each lane, a connection has a separate limit (its share) and wait
+/// queue, even if several lanes draw from the same memory pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
     Calls,
@@ -109,15 +110,16 @@ impl Lane {
 
 struct Pool {
     kind: PoolKind,
-    /// Three quarters of the pool, available to all connections.
+    /// Three quarters of this memory pool, available to all connections.
     main: Allowance,
-    /// One quarter of the pool, for connections that hold at most `light_bytes`. Such connections bypass the wait queue
-    /// of `main`.
+    /// One quarter of this memory pool, set aside for connections that hold little memory (at most `light_bytes`). Such
+    /// connections bypass the wait queue of the pool's main part.
     reserve: Allowance,
     light_bytes: usize,
-    /// The maximum that one connection may hold in each lane of this pool.
+    /// The maximum that one connection may hold of this memory pool, in each lane (category of memory use).
     share_bytes: usize,
-    /// Whether a client has found the pool full since the shortage monitor last checked.
+    /// Whether a client has found this memory pool full since the last check by the task that monitors memory
+    /// shortages.
     was_full: AtomicBool,
 }
 
@@ -161,7 +163,7 @@ pub(crate) struct Budget {
     pools: [Pool; PoolKind::ALL.len()],
     accounts: Mutex<BTreeMap<u64, Weak<account::AccountState>>>,
     next_account: AtomicU64,
-    /// Wakes the shortage monitor when a call had to wait for memory or was rejected.
+    /// Wakes the task that monitors memory shortages, when a call had to wait for memory or was rejected.
     shortage: Notify,
     /// Held by a write that compares or deletes many keys, so that such writes run one at a time.
     wide_write: Arc<tokio::sync::Mutex<()>>,
@@ -169,7 +171,7 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    /// Creates the pools. `limit` is the memory limit of the whole process, in bytes.
+    /// Creates the memory budget and its pools. `limit` is the memory limit of the whole process, in bytes.
     pub fn new(limit: usize, metrics: Option<BudgetMetrics>) -> Arc<Self> {
         for (metrics, pool) in metrics.iter().flat_map(|metrics| PoolKind::ALL.map(|pool| (metrics, pool))) {
             // Create each time series at startup, so that Prometheus can compute a rate for its first increase.

@@ -163,8 +163,8 @@ impl<T> Drop for Sender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// Appends all queued items to `items` without waiting. Also discards the waker of an earlier call to `filled`, so
-    /// later items do not wake that task.
+    /// Appends all queued items to `items` without waiting. Also discards the waker left by an earlier asynchronous
+    /// wait (`filled`), so later items do not wake that task.
     pub fn take_now(&self, items: &mut VecDeque<T>) {
         let mut state = self.0.state.lock();
         state.waker = None;

@@ -7,13 +7,15 @@ use std::thread::available_parallelism;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-/// The slots for long reads: one per two cores, but at least two, so that one long sort does not block all other large
-/// ranges.
+/// Limits the number of concurrent long reads to one per two cores. It allows at least two, so that sorting one large
+/// range response does not block all other large ranges.
 static READS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new((available_parallelism().map_or(1, usize::from) / 2).max(2)));
-/// Hashing reads the whole store, so it has a separate slot. It would occupy a read slot for too long.
+/// Allows one hash of the store at a time. Hashing reads the whole store, so it would block other long reads if it
+/// shared their limit.
 static HASHES: Semaphore = Semaphore::const_new(1);
-/// Metrics scrapes have a separate slot, because they take only milliseconds and must not wait for long reads.
+/// Allows one metrics scrape at a time. Scrapes have their own limit, because they take only milliseconds and must not
+/// wait for long reads.
 static SCRAPES: Semaphore = Semaphore::const_new(1);
 
 pub(crate) async fn read<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {

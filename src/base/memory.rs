@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The limit in bytes, or zero until a server starts. Tools and simulations set no limit, so their queue sizes do not
-/// depend on the machine.
+/// The process's memory limit in bytes, or zero until a server starts. Tools and simulations set no limit, so their
+/// queue sizes do not depend on the machine.
 static LIMIT: AtomicUsize = AtomicUsize::new(0);
 
 pub(crate) fn set_limit(bytes: usize) {

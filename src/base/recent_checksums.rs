@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 
 use super::ids::LogIndex;
 
-/// The length of the history. It covers several seconds at the highest rate at which entries are fsynced.
+/// How many checksums of a table are remembered. That covers several seconds at the highest rate at which entries are
+/// fsynced.
 const MAX_CHANGES: usize = 8192;
 
 /// Recent checksums with the raft index at which each took effect. A checksum is valid until the index of the next one.

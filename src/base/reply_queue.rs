@@ -57,7 +57,7 @@ impl ReplyQueue {
     }
 }
 
-/// Replies that a stage has collected for several threads and not sent yet.
+/// Replies that the thread of a pipeline stage has collected for tasks on other threads, and has not sent yet.
 #[derive(Default)]
 pub struct Outbox {
     batches: Vec<(Arc<Queue>, Vec<Delivery>)>,

@@ -10,7 +10,8 @@ use tokio::time::{Interval, MissedTickBehavior, interval_at};
 /// at once.
 static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Returns a timer whose first tick is immediate. Later ticks come at whole multiples of `period` after `ORIGIN`.
+/// Returns a timer whose first tick is immediate. Later ticks come at whole multiples of `period` after a process-wide
+/// origin, so that different timers fire together.
 pub(crate) fn every(period: Duration) -> Interval {
     let (origin, now) = (*ORIGIN, Instant::now());
     let phase = u64::try_from((now - origin).as_nanos() % period.as_nanos()).unwrap_or(0);

@@ -11,16 +11,17 @@ pub const DECKLOG_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The compatibility level of this release. It is increased whenever the WAL or the store can contain something that
 /// earlier releases do not understand. Members exchange this number. The first releases send none, which counts as 0.
 pub const RELEASE: u32 = RELEASE_OF_SIZE;
-/// The release that added users and downgrades.
+/// The compatibility level of the release that added users and downgrades.
 pub(crate) const RELEASE_OF_USERS: u32 = 1;
-/// The release that added mixed clusters, and raft entries in etcd's format.
+/// The compatibility level of the release that added clusters of both etcd and Decklog members, and raft entries in
+/// etcd's format.
 pub(crate) const RELEASE_OF_MIXING: u32 = 2;
-/// The release that added the desired cluster size, which `decklog resize` sets.
+/// The compatibility level of the release that added the desired cluster size, which `decklog resize` sets.
 pub(crate) const RELEASE_OF_SIZE: u32 = 3;
 
-/// The etcd versions that mixed clusters were tested with, as (minor version, oldest allowed patch, tested release). CI
-/// also tests the oldest allowed patch of 3.5. Earlier patches drop a deletion that happened exactly at the compaction
-/// revision.
+/// The etcd versions that were tested in one cluster with Decklog members, as (minor version, oldest allowed patch,
+/// tested release). CI also tests the oldest allowed patch of 3.5. Earlier patches drop a deletion that happened
+/// exactly at the compaction revision.
 const MIXABLE_VERSIONS: [(u64, u64, &str); 3] = [(5, 16, "3.5.30"), (6, 0, "3.6.14"), (7, 0, ETCD_VERSION)];
 
 /// Parses the minor and patch numbers of a version such as "3.6" or "3.6.14". A missing patch counts as 0.
@@ -37,8 +38,9 @@ pub(crate) fn etcd_cluster_version(version: &str) -> Option<String> {
         .map(|(minor, _)| format!("3.{minor}.0"))
 }
 
-/// Returns the server version that this member reports. `mixed` is the cluster version if the cluster is mixed. The
-/// result then matches that version, because an etcd leader derives the cluster version from the members' reports.
+/// Returns the server version that this member reports. `mixed` is the cluster version if the cluster has both etcd and
+/// Decklog members. The result then matches that version, because an etcd leader derives the cluster version from the
+/// members' reports.
 pub(crate) fn reported_version(mixed: Option<&str>) -> &str {
     let Some(cluster) = mixed.filter(|cluster| etcd_cluster_version(cluster).is_some()) else {
         return ETCD_VERSION;
@@ -48,12 +50,12 @@ pub(crate) fn reported_version(mixed: Option<&str>) -> &str {
 }
 
 /// Returns whether a range with `keys_only` includes the leases of its keys. etcd includes them before 3.7, and all
-/// members of a mixed cluster should respond alike.
+/// members should respond alike. `mixed` is the cluster version if the cluster has both etcd and Decklog members.
 pub(crate) fn keys_only_has_leases(mixed: Option<&str>) -> bool {
     minor_and_patch(reported_version(mixed)).is_some_and(|(minor, _)| minor < 7)
 }
 
-/// Returns the oldest etcd release, such as "3.5.16", that may be a member of a mixed cluster with this cluster
+/// Returns the oldest etcd release, such as "3.5.16", that may share a cluster with Decklog members at this cluster
 /// version.
 pub(crate) fn oldest_mixing_etcd(cluster: &str) -> Option<String> {
     let (minor, _) = minor_and_patch(cluster)?;
@@ -63,8 +65,8 @@ pub(crate) fn oldest_mixing_etcd(cluster: &str) -> Option<String> {
         .map(|(_, oldest, _)| format!("3.{minor}.{oldest}"))
 }
 
-/// Returns why etcd `version` is not supported in a mixed cluster whose cluster version is `cluster`, or `None` if it
-/// is supported.
+/// Returns why etcd `version` cannot share a cluster with Decklog members at the cluster version `cluster`, or `None`
+/// if it can.
 pub(crate) fn etcd_cannot_mix(version: &str, cluster: Option<&str>) -> Option<String> {
     let is_tested = |(minor, patch)| {
         MIXABLE_VERSIONS.iter().any(|(known, oldest, _)| minor == *known && patch >= *oldest)

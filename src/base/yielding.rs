@@ -15,18 +15,22 @@ use super::system;
 /// its core.
 const NICENESS: i32 = 5;
 
-/// A thread that has worked this long sleeps for `SLEEP`, which the kernel stretches to about 0.1 ms.
+/// A thread that has worked this long sleeps instead of only yielding the CPU. The kernel stretches that short sleep to
+/// about 0.1 ms.
 const WORK_BETWEEN_SLEEPS: Duration = Duration::from_millis(1);
 const SLEEP: Duration = Duration::from_micros(50);
 
-/// A pause at least this long means that another thread got a whole time slice. Only such pauses are charged to the
-/// budget.
+/// If yielding the CPU pauses a thread at least this long, another thread got a whole time slice. Only such pauses are
+/// charged to the yielding thread's pause budget.
 const LONG_PAUSE: Duration = Duration::from_millis(1);
-/// A long pause costs this multiple of its length in budget, so long pauses take about 1/32 of a thread's time at most.
+/// A long pause after yielding the CPU is charged to the thread's pause budget at this multiple of its length, so long
+/// pauses take about 1/32 of a thread's time at most.
 const PAUSE_COST_FACTOR: u32 = 32;
-/// The total length of long pauses that may occur back to back, for example during a burst of requests.
+/// The total length of long pauses that a thread accepts back to back when it yields the CPU, for example during a
+/// burst of requests.
 const BURST: Duration = Duration::from_millis(5);
-/// The most that one pause is charged, even if it was longer, as when the process was suspended.
+/// The longest pause that is charged in full to a thread's budget for yielding the CPU. Longer ones, as when the
+/// process was suspended, count as this long.
 const MAX_PAUSE: Duration = Duration::from_millis(20);
 
 /// Lowers the priority of the calling thread, and of threads that it starts later. Has no effect if the system refuses.
@@ -75,7 +79,8 @@ fn pause_within_budget(pause: impl FnOnce(Instant)) {
     }
 }
 
-/// A thread's budget for long pauses. It refills over time, and is full again at `full_at`.
+/// Limits the time that a thread loses in long pauses when it yields the CPU. The budget refills over time, and is full
+/// again at `full_at`.
 #[derive(Clone, Copy)]
 struct PauseBudget {
     full_at: Instant,

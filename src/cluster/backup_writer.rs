@@ -43,7 +43,7 @@ pub(crate) use writer::SegmentWriter;
 const TICK: Duration = Duration::from_millis(200);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const CONTACT_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a shutdown waits for the final segment to be written.
+/// How long a shutdown waits for the remaining entries to be written to the backup.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, thiserror::Error)]
@@ -94,7 +94,8 @@ pub(crate) struct BackupWriterParts {
     pub reader: Reader,
     pub metrics: Metrics,
     pub start: RecorderStart,
-    /// Memory limit in bytes for the buffered entries and the segment in transit. One very large entry may exceed it.
+    /// Memory limit in bytes for the entries that wait to be backed up, plus the segment being uploaded or downloaded.
+    /// One very large entry may exceed it.
     pub memory: usize,
 }
 
@@ -103,11 +104,13 @@ pub(crate) struct BackupWriter {
     pub recorder: Arc<Recorder>,
     monitor: BackupMonitor,
     unsaved: UnsavedFile,
-    /// Disconnects when the writer thread exits.
+    /// A channel that disconnects when the backup writer's thread exits, so that a shutdown can wait for it.
     exited: Receiver<()>,
 }
 
 impl BackupWriter {
+    /// Starts the backup writer's threads, after loading the entries that the last shutdown left in the `unsaved` file.
+    ///
     /// # Errors
     /// A thread cannot start.
     pub fn start(parts: BackupWriterParts, unsaved: UnsavedFile) -> io::Result<Self> {
@@ -116,8 +119,8 @@ impl BackupWriter {
         let monitor = writer.monitor().clone();
         unsaved.load_into(&recorder.buffer);
         let sampled = monitor.clone();
-        // Metrics and leader contact have their own threads, because an unresponsive target can block the writer thread
-        // indefinitely.
+        // Updating metrics and confirming contact with the leader each get their own thread, because an unresponsive
+        // backup target can block the writer thread indefinitely.
         spawn_periodic("backup-monitor", SAMPLE_INTERVAL, recorder.clone(), move |_| sampled.sample())?;
         spawn_periodic("backup-contact", CONTACT_INTERVAL, recorder.clone(), Recorder::confirm_contact)?;
         let (alive, exited) = sync_channel(0);

@@ -6,7 +6,8 @@
 //! compaction revision, can have consequences. A member that cannot provide such a hash has no vote, so a delay, a
 //! restart or an older release never causes an alarm.
 //!
-//! A standby has no vote either. It compares itself with the voters, and acts only if it is the one that differs.
+//! A standby (a permanent learner) has no vote either. It compares itself with the voters, and acts only if it is the
+//! one that differs.
 
 mod compactions;
 mod comparison;
@@ -34,11 +35,12 @@ use crate::wire::etcdserverpb::{AlarmRequest, AlarmType, Member};
 use comparison::{Comparison, Subject, VoteResult};
 pub(crate) use tables::TableSums;
 
-/// Interval between the checks of each member of a mixed cluster, and of a standby, if `--corrupt-check-time` is not
-/// set.
+/// Interval between the corruption checks that a standby (a permanent learner), or a member of a mixed etcd/Decklog
+/// cluster, runs if `--corrupt-check-time` is not set.
 const MIXED_INTERVAL: Duration = Duration::from_secs(60);
-/// Largest store that is hashed every `MIXED_INTERVAL`. etcd applies no writes while it hashes, so larger stores are
-/// compared only by their compaction hashes, unless `--corrupt-check-time` is set.
+/// Largest store that is hashed every minute by default, in a mixed etcd/Decklog cluster or by a permanent learner.
+/// etcd applies no writes while it hashes, so larger stores are compared only by their compaction hashes, unless
+/// `--corrupt-check-time` is set.
 const MAX_MIXED_BYTES: u64 = 16 << 20;
 const AUTHENTICATION_POLL: Duration = Duration::from_secs(1);
 /// The member ID in a CORRUPT alarm if no majority shows which member is wrong, as in etcd.
@@ -86,7 +88,7 @@ pub(crate) struct CorruptionChecks {
 }
 
 impl CorruptionChecks {
-    /// Runs all checks, and returns only if this member must stop. Call this after the member has caught up.
+    /// Runs all corruption checks, and returns only if this member must stop. Call this after the member has caught up.
     /// `may_serve` is notified as soon as the startup check can no longer stop the member.
     pub async fn run(&self, may_serve: &Notify) -> DataDiffers {
         let CorruptionConfig { at_start, after_compactions, .. } = self.config;
@@ -124,8 +126,9 @@ impl CorruptionChecks {
         self.check_every(self.config.interval, || self.runs_checks()).await
     }
 
-    /// Runs a check whenever authentication is disabled in a mixed cluster. etcd versions check permissions
-    /// differently, so entries applied while it was enabled may have had different effects on different members.
+    /// Runs a corruption check whenever authentication is turned off in a mixed etcd/Decklog cluster. etcd versions
+    /// check permissions differently, so entries applied while it was enabled may have had different effects on
+    /// different members.
     async fn check_after_authentication(&self) -> DataDiffers {
         let mut was_on = false;
         let was_disabled = move || {
@@ -135,7 +138,8 @@ impl CorruptionChecks {
         self.check_every(AUTHENTICATION_POLL, was_disabled).await
     }
 
-    /// Runs a check after each `interval` at which `is_due` returns true. Returns only if this member must stop.
+    /// Runs a corruption check after each `interval` at which `is_due` returns true. Returns only if this member must
+    /// stop.
     async fn check_every(&self, interval: Duration, mut is_due: impl FnMut() -> bool) -> DataDiffers {
         loop {
             sleep(interval).await;
@@ -171,8 +175,8 @@ impl CorruptionChecks {
         Ok(are_tables_equal && comparison.skipped.is_empty())
     }
 
-    /// Handles a failed comparison: returns an error if this member must stop, and otherwise raises the CORRUPT alarm.
-    /// A standby raises no alarm.
+    /// Handles a comparison that found different data: returns an error if this member must stop, and otherwise raises
+    /// the CORRUPT alarm. A standby (a permanent learner) raises no alarm.
     async fn act_on_difference(
         &self,
         trigger: CheckTrigger,
@@ -245,8 +249,8 @@ impl CorruptionChecks {
         self.metrics.corruption_checks.with_label_values(&[trigger.name(), result]).inc();
     }
 
-    /// Returns the members to compare with: the voters if this member is a standby, and otherwise all other members
-    /// except standbys.
+    /// Returns the members to compare with: the voters if this member is a standby (a permanent learner), and otherwise
+    /// all other members except standbys.
     fn peers_to_compare(&self) -> Vec<Member> {
         let is_compared =
             |member: &Member| if self.is_standby() { !member.is_learner } else { !member.is_standby() };
@@ -261,8 +265,8 @@ impl CorruptionChecks {
         self.checks_itself() || self.consensus.status().is_leader
     }
 
-    /// Returns whether this member runs checks even as a follower. The leader does not check a standby, and in a mixed
-    /// cluster the leader may run etcd.
+    /// Returns whether this member runs corruption checks even as a follower. The leader does not check a standby (a
+    /// permanent learner), and in a mixed etcd/Decklog cluster the leader may run etcd.
     fn checks_itself(&self) -> bool {
         self.is_mixed() || self.is_standby()
     }

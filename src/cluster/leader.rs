@@ -28,7 +28,7 @@ pub(crate) use etcd_renewals::LastConfirmation;
 const READY_PERCENT: u64 = 90;
 /// A peer connection counts as stable once it has lasted this long, as in etcd.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
-/// The pause before a renewal is tried again.
+/// The pause before a lease renewal is tried again.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of leases that are renewed in one request.
 pub(crate) const MAX_RENEWALS: usize = 4096;
@@ -132,8 +132,8 @@ impl Leader {
         changed
     }
 
-    /// Starts the lease deadlines of a new leader, once per term. Returns `false` until this member has applied an
-    /// entry of `term`, because it may not know all leases before that.
+    /// Starts the expiry countdown of all leases on a new leader, once per term. Returns `false` until this member has
+    /// applied an entry of `term`, because it may not know all leases before that.
     pub fn lead(&self, term: Term) -> bool {
         let is_sole_voter = self.members.now().voters().len() == 1;
         let extension = if is_sole_voter { Duration::ZERO } else { self.extension };
@@ -185,8 +185,8 @@ impl Leader {
         }
     }
 
-    /// Starts the lease deadlines for `term`. Call this after a read barrier, when it can fail only if there is a newer
-    /// leader.
+    /// Starts the expiry countdown of all leases for `term`. Call this after a read barrier, when it can fail only if
+    /// there is a newer leader.
     fn start_deadlines(&self, term: Term) -> Result<(), Status> {
         if self.lead(term) { Ok(()) } else { Err(ClientError::NotLeader.into()) }
     }

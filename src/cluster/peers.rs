@@ -94,7 +94,7 @@ const MAX_MESSAGE_BYTES: usize = MAX_COMMAND_BYTES + (16 << 20);
 /// produces far fewer per member.
 const MAX_BATCH_MESSAGES: usize = 4096;
 
-/// All links to other members. Cheap to clone.
+/// The links (long-lived raft message streams) to all other members. Cheap to clone.
 #[derive(Clone)]
 pub struct Peers(Arc<Shared>);
 
@@ -108,19 +108,21 @@ struct Shared {
     /// The members that the data directory listed at startup. Provides the names of members that have not published
     /// theirs yet.
     stored_members: Vec<InitialMember>,
-    /// The `RELEASE` number of each member that has been in contact.
+    /// The Decklog release number of each member that has been in contact.
     releases: Mutex<BTreeMap<MemberId, u32>>,
     /// The link to each peer. The consensus thread changes the map while services look up links, and the lock is held
     /// only for those operations.
     links: Mutex<BTreeMap<MemberId, Link>>,
-    /// The ID to assign to the next inbound stream from an unknown peer.
+    /// The ID to assign to the next inbound stream from a peer that is not in the member list.
     next_stream_id: AtomicU64,
     removed: watch::Sender<bool>,
-    /// Becomes true once this member has applied its own removal. `removed` follows after a short delay.
+    /// Becomes true once this member has applied its own removal. The `removed` flag, which stops the member, is set
+    /// after a short delay.
     has_applied_removal: watch::Sender<bool>,
     /// The members that currently reject this member as removed.
     removal_reports: Mutex<BTreeMap<MemberId, removal::RemovalReport>>,
-    /// Which unknown peers may connect, and which were refused. `None` unless `--initial-cluster-state=auto` is set.
+    /// Which peers outside the member list may connect, and which were refused. `None` unless
+    /// `--initial-cluster-state=auto` is set.
     callers: Mutex<Option<callers::CallerFilter>>,
     /// Members that the raft log had already removed at startup, even if the store still lists them. No messages are
     /// sent to them, and theirs are rejected.
@@ -129,8 +131,8 @@ struct Shared {
     local_urls: Mutex<Vec<String>>,
     incarnation: Incarnation,
     known: Arc<KnownMembers>,
-    /// Becomes true when a peer knows this member under a different incarnation, which means that its data directory
-    /// was wiped.
+    /// Becomes true when a peer knows this member under a different incarnation (the random ID of a data directory),
+    /// which means that its data directory was wiped.
     lost_data: watch::Sender<bool>,
     /// Snapshots that are ready and were offered to raft, but that raft has not sent yet, by recipient.
     offered_snapshots: Mutex<BTreeMap<MemberId, SnapshotSource>>,
@@ -203,13 +205,13 @@ impl Peers {
         self.0.lost_data.subscribe()
     }
 
-    /// Returns whether there is a link to `to`, which may be a member or an unknown peer.
+    /// Returns whether there is a link to `to`, which may be a member or a connected peer outside the member list.
     fn has_link(&self, to: MemberId) -> bool {
         self.0.links.lock().contains_key(&to)
     }
 
     /// Handles the error with which the link to `from` failed. A member can report that this member was removed or has
-    /// lost its data, which may terminate this process. Such reports from unknown peers are ignored.
+    /// lost its data, which may terminate this process. Such reports from peers outside the member list are ignored.
     fn handle_refusal(&self, from: MemberId, status: &Status, connections: &Connections) {
         if self.leaves_refusals_to_decision() || self.0.links.lock().get(&from).is_none_or(Link::is_unknown) {
             return;

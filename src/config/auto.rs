@@ -8,12 +8,15 @@ const STATE: &str = "initial-cluster-state";
 const SERVICE: &str = "initial-cluster-service";
 const CONTINUE_ALONE: &str = "continue-alone";
 const RESUME: &str = "resume";
-/// The prefix of a `--resume` code. It keeps YAML from parsing the code as a number.
+/// The prefix of the confirmation code for `--resume`, which resumes members that a split brain has stopped. The prefix
+/// keeps YAML from parsing the code as a number.
 pub(crate) const RESUME_PREFIX: &str = "split-";
-/// The suffix of a `--continue-alone` code that confirms a real recovery on a survivor whose address has changed. A
-/// survivor that is not at its stored peer URLs needs this suffix or the drill suffix.
+/// A suffix for the confirmation code of `--continue-alone`, which lets one surviving member continue after quorum
+/// loss. A survivor that is not at its stored peer URLs needs either this suffix, which confirms a real recovery, or
+/// `-drill`, which marks a rehearsal.
 pub(crate) const MOVED_SUFFIX: &str = "-moved";
-/// The suffix of a `--continue-alone` code that marks the recovery as a rehearsal on a copy.
+/// A suffix for the confirmation code of `--continue-alone`. It marks the recovery from quorum loss as a rehearsal on a
+/// copy of the member's data.
 pub(crate) const DRILL_SUFFIX: &str = "-drill";
 
 #[derive(Clone, Debug)]
@@ -24,9 +27,10 @@ pub(crate) struct AutoConfig {
     /// deferred, because a member that has data starts anyway.
     pub url_mismatch: Option<String>,
     pub service: Option<Url>,
-    /// The confirmation code given with `--continue-alone`.
+    /// The confirmation code given with `--continue-alone`, which lets one surviving member continue after quorum loss.
     pub recovery_code: Option<String>,
-    /// The hexadecimal number in the confirmation code given with `--resume`.
+    /// The hexadecimal number in the confirmation code given with `--resume`, which resumes members that a split brain
+    /// has stopped.
     pub resume: Option<u64>,
 }
 
@@ -34,7 +38,8 @@ pub(super) fn is_enabled(values: &Values) -> bool {
     values.text(STATE).trim().eq_ignore_ascii_case("auto")
 }
 
-/// Reads the flags of auto mode, or returns `None` outside that mode. `local_urls` are this member's peer URLs.
+/// Reads the flags that go with `--initial-cluster-state=auto`, or returns `None` for any other cluster state.
+/// `local_urls` are this member's peer URLs.
 pub(super) fn build(
     values: &Values,
     local_urls: &[Url],
@@ -72,8 +77,8 @@ impl super::Config {
     }
 }
 
-/// Returns a warning if a TCP peer URL does not require a client certificate. In auto mode, a process joins without any
-/// step by an administrator, so only certificates keep unauthorized processes out.
+/// Returns a warning if a TCP peer URL does not require a client certificate. With `--initial-cluster-state=auto`, a
+/// process joins without any step by an administrator, so only certificates keep unauthorized processes out.
 pub(super) fn open_port_warning(listen: &ListenConfig, tls: &TlsConfig) -> Option<String> {
     let is_open =
         |url: &Url| url.socket_path().is_none() && !(url.is_secure() && tls.requires_client_certificates());

@@ -13,7 +13,8 @@ const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 /// A storage quota above this size causes a warning. etcd also warns about large quotas.
 const LARGE_QUOTA_BYTES: u64 = 40 << 30;
 const LARGE_REQUEST_BYTES: u64 = 10 << 20;
-/// The store's default batch intervals: under normal load, and under light load.
+/// The default times for which the store batches changes before it writes them: under normal load, and under light
+/// load.
 const DEFAULT_BATCH_INTERVALS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
 /// The compaction batch size while `--compaction-batch-limit` and `--compaction-sleep-interval` have their defaults.
 /// Each compaction step is then limited by bytes, and the pause between steps adapts to client writes. With etcd's
@@ -25,7 +26,7 @@ const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_ELECTION_MILLIS: u64 = 50_000;
 
 /// Builds the configuration. `is_initialised` reports whether a data directory already holds a member. In that case the
-/// bootstrap and discovery flags are ignored, except in auto mode.
+/// bootstrap and discovery flags are ignored, except with `--initial-cluster-state=auto`.
 pub fn build(
     mut values: Values,
     notify_socket: Option<String>,
@@ -41,7 +42,8 @@ pub fn build(
         true => PathBuf::from(values.text("data-dir")),
         false => default_directory(&name),
     };
-    // Auto mode keeps the bootstrap flags even if there is data, because a removed member needs them to rejoin.
+    // With `--initial-cluster-state=auto`, keep the bootstrap flags even if the member has data, because a removed
+    // member needs them to rejoin.
     let mut ignored_list = None;
     if is_initialised(&data_dir) && !auto::is_enabled(&values) {
         ignored_list = member::IgnoredList::of(&values);

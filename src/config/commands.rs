@@ -51,8 +51,8 @@ pub(crate) enum Tool {
     Version,
 }
 
-/// The sections of the help, each with its subcommands. `overview` adds the server itself at the top of the first
-/// section.
+/// The sections of `decklog --help`, each with its subcommands. `overview` adds a line for starting the server at the
+/// top of the first section.
 const TASKS: [(&str, &[Tool]); 6] = [
     ("Run a server or proxy", &[Tool::Gateway, Tool::GrpcProxy]),
     ("Manage data and members", &[Tool::Ctl, Tool::Ui, Tool::Resize]),

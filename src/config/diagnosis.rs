@@ -54,7 +54,8 @@ fn mistake_after_key(content: &str) -> Option<String> {
     }
 }
 
-/// Returns an error if the reported line has a key that is indented differently from the file's first key.
+/// Returns an error if the line that the YAML parser reported has a key that is indented differently from the file's
+/// first key.
 fn wrong_column(text: &str, reported: u32) -> Option<DocumentError> {
     let column = |line: &str| 1 + line.len() - line.trim_start().len();
     let is_key =

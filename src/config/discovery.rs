@@ -46,7 +46,7 @@ impl fmt::Debug for Discovery {
 
 impl Discovery {
     /// # Errors
-    /// `HalfOfDiscovery` when only one of the service's two required flags is given.
+    /// `HalfOfDiscovery` when only one of `--discovery-endpoints` and `--discovery-token` is given.
     pub fn of(values: &mut Values) -> Result<Option<Self>, Error> {
         let method = if values.is_given("discovery-srv") {
             let text = |flag| values.text(flag).trim().to_owned();

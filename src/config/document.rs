@@ -44,8 +44,8 @@ impl DocumentError {
 pub fn read(text: &str) -> Result<Vec<DocumentEntry>, DocumentError> {
     let options = serde_saphyr::options! {
         duplicate_keys: DuplicateKeyPolicy::PassThrough,
-        // These limits are far above any real configuration. Parsing is recursive, so the depth limit prevents a stack
-        // overflow.
+        // These parser limits are far above what any real configuration needs. Parsing is recursive, so the depth limit
+        // prevents a stack overflow.
         budget: serde_saphyr::budget! { max_depth: 8, max_nodes: 10_000 },
     };
     let documents = serde_saphyr::from_multiple_with_options::<Spanned<DocumentNode>>(text, options);

@@ -17,18 +17,20 @@ pub(crate) struct FeatureConfig {
     /// The memory limit in bytes. `None` means the container's limit or the machine's memory.
     pub memory_limit: Option<u64>,
     pub serves_ui: bool,
-    /// The key prefix for whose children the metrics report storage usage and load.
+    /// If set, the metrics report storage usage and load for each child of this key prefix (`--metrics-prefix`).
     pub metrics_prefix: Option<String>,
     pub clears_nospace_alarm: bool,
     pub prefix_quotas: Option<Arc<PrefixQuotas>>,
     /// How much history `--compact-when-full` retains.
     pub retention_when_full: Option<Duration>,
     pub root_password_file: Option<NamedFile>,
-    /// Set only when the server runs on the temporary copy of `decklog open`. No flag sets this field.
+    /// Set only when `decklog open` runs the server on a temporary copy of a snapshot or restore point. No flag sets
+    /// this field.
     pub copy: Option<CopyAccess>,
 }
 
-/// Whether clients may change the keys and leases of a temporary copy.
+/// Whether clients may change keys and leases in the temporary copy of a snapshot or restore point that `decklog open`
+/// serves.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CopyAccess {
     ReadOnly,

@@ -14,7 +14,8 @@ use super::{Error, duration, hint};
 /// The file's nested blocks, each with the prefix that turns its keys into flag names.
 const BLOCKS: [(&str, &str); 3] =
     [("client-transport-security", ""), ("peer-transport-security", "peer-"), ("socket-options", "socket-")];
-/// Keys in blocks whose flag has a different name, as pairs of prefixed key and flag name.
+/// Keys in the file's nested blocks that are not named like their flag. Each pair is the key with its block's prefix,
+/// and the flag's name.
 const RENAMED: [(&str, &str); 4] = [
     ("allowed-cn", "client-cert-allowed-cn"),
     ("allowed-hostname", "client-cert-allowed-hostname"),
@@ -27,13 +28,13 @@ const MIN_PLAUSIBLE_DURATION: Duration = Duration::from_millis(1);
 const DISCOVERY_BLOCK: &str = "discovery-config";
 
 /// # Errors
-/// `Unreadable`, `Text`, and the errors of `Values::set` and `Values::normalize`.
+/// When the file cannot be read or parsed, or has an unknown key, an invalid value or conflicting keys.
 pub fn read(path: &str, mut others_given: Values) -> Result<Values, Error> {
     let text = decode(std::fs::read(path).map_err(Error::Unreadable)?)?;
     let entries =
         document::read(&text).map_err(|fault| Error::Text { line: fault.line, what: fault.what })?;
     let mut read = Reader { values: Values::for_file(), text: &text };
-    // Blocks are processed last, so that `set_block` can detect conflicts with all top-level keys.
+    // Nested blocks are processed last, so that `set_block` can detect conflicts with all top-level keys.
     let (blocks, keys): (Vec<_>, Vec<_>) =
         entries.iter().partition(|entry| matches!(entry.value, DocumentNode::Block(_)));
     for entry in keys.into_iter().chain(blocks) {
@@ -128,14 +129,14 @@ impl Reader<'_> {
         self.values.set(flag.name, text, Setting::key(key, Some(*line)))
     }
 
-    /// Sets the flags for the keys of one block. Keys that are false or empty are skipped, even if no such flag exists,
-    /// because those values are the defaults.
+    /// Sets the flags for the keys of one nested block, such as `peer-transport-security`. Keys that are false or empty
+    /// are skipped, even if no such flag exists, because those values are the defaults.
     fn set_block(&mut self, prefix: &str, entries: &[DocumentEntry]) -> Result<(), Error> {
         for entry in entries {
             let name = format!("{prefix}{}", entry.key.to_ascii_lowercase());
             let name = RENAMED.iter().find(|(key, _)| *key == name).map_or(name.as_str(), |(_, flag)| flag);
-            // Reject a flag that has different values inside and outside the block. Either value may be the one that
-            // restricts access, so choosing one could admit unauthorized clients.
+            // Reject a flag that has one value in this nested block and another elsewhere in the file. Either value may
+            // be the one that restricts access, so choosing one could admit unauthorized clients.
             if let Some(flag) = flags::find(name).filter(|_| self.values.is_given(name))
                 && !matches!(entry.value, DocumentNode::Null)
                 && self.text_of(flag.kind, &entry.value).as_deref() != Some(self.values.text(flag.name))

@@ -32,20 +32,22 @@ pub enum Kind {
 pub enum FlagEffect {
     /// The flag is implemented. The string is its help text.
     Honoured(&'static str),
-    /// The flag is accepted, but has no effect. A non-default value causes a warning with this reason.
+    /// The flag is accepted, but has no effect. A non-default value causes a warning, in which the string explains why
+    /// the flag is ignored.
     Ignored(&'static str),
     /// A non-default value prevents startup, because ignoring the flag would weaken safety.
     Refused(&'static str),
-    /// The flag is deprecated. Its value is passed to the successor, with a warning that mentions the successor.
+    /// The flag is deprecated. Its value is passed to the flag or feature gate that replaces it, with a warning that
+    /// names the replacement.
     Replaced(Successor),
 }
 
 /// The replacement of a deprecated flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Successor {
-    /// A flag that takes the same values.
+    /// A flag that replaces the deprecated flag, and takes the same values.
     Flag(&'static str),
-    /// A feature gate, which takes the deprecated flag's boolean value.
+    /// A feature gate that replaces the deprecated flag, and takes its boolean value.
     Gate(&'static str),
     /// A flag, and the value that it is set to when the deprecated flag is true.
     Value(&'static str, &'static str),

@@ -83,7 +83,7 @@ pub fn build(values: &Values, name: &str, ignored_list: Option<IgnoredList>) -> 
     })
 }
 
-/// Reads `--standby`, and rejects the flags that would make a standby a voter.
+/// Reads `--standby`, which makes this member a permanent learner. Rejects the flags that would make it a voter.
 fn is_standby(values: &Values) -> Result<bool, Error> {
     if !values.bool("standby") {
         return Ok(false);
@@ -102,8 +102,9 @@ fn is_standby(values: &Values) -> Result<bool, Error> {
     Err(values.invalid(flag, what))
 }
 
-/// Returns this member's peer URLs. In auto mode, a conflict between `--initial-cluster` and the advertised URLs is
-/// returned as the second value instead of as an error, because it matters only if the member has no data.
+/// Returns this member's peer URLs. With `--initial-cluster-state=auto`, a conflict between `--initial-cluster` and the
+/// advertised URLs is returned as the second value instead of as an error, because it matters only if the member has no
+/// data.
 fn local_peer_urls<'a>(
     values: &Values,
     name: &str,

@@ -14,12 +14,12 @@ const TO: &str = "backup-to";
 
 #[derive(Clone, Debug)]
 pub(crate) struct RestoreConfig {
-    /// Whether to restore the latest restore point in `--backup-to` (`--restore-from-backup`). A restore point that is
-    /// in doubt is not restored automatically.
+    /// Whether to restore the latest restore point in `--backup-to` (`--restore-from-backup`). If it is uncertain which
+    /// restore point is the right one, none is restored automatically.
     pub restores_latest: bool,
     /// Whether the initial members refuse to bootstrap an empty cluster (`--expect-data`).
     pub expects_data: bool,
-    /// The confirmation code given with `--accept-restore`.
+    /// The confirmation code given with `--accept-restore`, which selects the restore point for empty initial members.
     pub code: Option<String>,
     pub source: Option<RestoreSource>,
 }

@@ -219,7 +219,8 @@ pub fn for_peers(values: &mut Values, data_dir: &Path, listen: &ListenConfig) ->
 }
 
 /// # Errors
-/// `KeyPair`, `NoCertificate`, `AllowedTwice`, and the errors of `protocol`.
+/// When a certificate or its key is missing, both allowed Common Names and allowed hosts are set, or the TLS versions
+/// or cipher suites are invalid.
 fn build(
     values: &mut Values,
     names: &TlsFlagNames,
@@ -278,8 +279,9 @@ fn build(
     })
 }
 
-/// Warns about certificate rules that give little protection. They reject nobody if the server requests no client
-/// certificate, and few clients if it trusts all public CAs.
+/// Warns about client certificate checks that give little protection. Allowed names and revocation lists reject nobody
+/// if the server requests no client certificate. Requiring a certificate rejects few clients if the server trusts all
+/// public CAs.
 fn warn_about_ineffective_rules(values: &mut Values, names: &TlsFlagNames) {
     let requires_certificates = values.bool(names.client_cert_auth) || values.is_given(names.trusted_ca);
     if requires_certificates && !values.is_given(names.trusted_ca) {

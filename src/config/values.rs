@@ -9,7 +9,8 @@ use super::{Error, Url, duration, form, hint, number};
 
 /// Flags that only a member's first startup reads, as in etcd. The discovery flags are treated the same way.
 const BOOTSTRAP_FLAGS: [&str; 3] = ["initial-cluster", "initial-cluster-state", "initial-cluster-token"];
-/// Flags that accept any text, so that leftover shell syntax in their value can only cause a warning.
+/// Flags that accept any text. Unexpanded shell syntax in their value, such as quotes or `$VAR`, therefore causes a
+/// warning and not an error.
 const FREE_TEXT: [&str; 6] =
     ["name", "data-dir", "wal-dir", "backup-to", "audit-log", "initial-cluster-token"];
 /// Text flags for which the empty string is a real value. For all other text flags, it means the default.
@@ -42,7 +43,7 @@ impl Values {
     /// prefix quotas accumulate.
     ///
     /// # Errors
-    /// `UnknownFlag`, `Value`.
+    /// When no flag has this name, or the value is not valid for the flag's type.
     pub fn set(&mut self, name: &str, value: String, setting: Setting) -> Result<(), Error> {
         let Some(flag) = flags::find(name) else {
             return Err(hint::unknown_flag(name));
@@ -75,11 +76,11 @@ impl Values {
         self.given.insert(name, Given { value: value.to_owned(), setting });
     }
 
-    /// Moves the values of deprecated flags to their successors, drops empty texts, and warns about leftover shell
-    /// syntax. Call it after all values have been set.
+    /// Moves the values of deprecated flags to their successors, drops empty texts, and warns about unexpanded shell
+    /// syntax such as `$VAR`. Call it after all values have been set.
     ///
     /// # Errors
-    /// `BothForms`.
+    /// `BothForms` when a deprecated flag is set together with a successor that it may not override.
     pub fn normalize(&mut self) -> Result<(), Error> {
         for old in flags::OLD {
             if let FlagEffect::Replaced(successor) = old.action
@@ -219,7 +220,7 @@ impl Values {
     /// Rejects unsupported flags that are unsafe to ignore, and warns about flags without effect.
     ///
     /// # Errors
-    /// `Refused`.
+    /// `Refused` when a flag that is unsafe to ignore has a non-default value.
     pub fn check_flag_effects(&mut self) -> Result<(), Error> {
         for (name, Given { value, setting }) in &self.given {
             let Some(flag) = flags::find(name).filter(|flag| !is_default(flag, value)) else {

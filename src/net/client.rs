@@ -274,8 +274,8 @@ impl EtcdClient {
         timeout(call_timeout, work).await.unwrap_or_else(|_elapsed| Err(self.abandon_call(None).into()))
     }
 
-    /// Makes a unary call with an already encoded message. `path` and `is_repeatable` correspond to the constants of
-    /// `UnaryCall`.
+    /// Makes a unary call with an already encoded message. `path` is the RPC's gRPC path, and `is_repeatable` says
+    /// whether the request may be sent again when the outcome of an attempt is unknown.
     pub(crate) async fn unary(
         &self,
         path: &'static str,
@@ -412,7 +412,7 @@ impl EtcdClient {
 }
 
 impl<T: Message + Default> ResponseStream<T> {
-    /// `None` at the end of the stream. Safe to cancel.
+    /// Returns the next response, or `None` at the end of the stream. This method is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<T>, Error> {
         match self.first.take() {
             Some(first) => Ok(Some(first)),

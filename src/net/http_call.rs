@@ -28,8 +28,8 @@ impl HttpConnection {
         let host = target.authority().parse().map_err(io::Error::other)?;
         let stream = target.connect(tls, WireProtocol::Http1).await?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-        // The task's result can be ignored, because requests also receive connection errors. The task finishes when the
-        // requests and the sender are dropped.
+        // The result of the task that drives the connection can be ignored, because requests also receive connection
+        // errors. The task finishes when the requests and the sender are dropped.
         tokio::spawn(connection);
         Ok(Self { sender, host })
     }

@@ -100,7 +100,7 @@ struct Credentials {
 
 /// A certificate that this process presents.
 struct LocalCertificate {
-    /// The setting that specifies the certificate's file.
+    /// The flag or other setting that specifies the certificate's file.
     setting: String,
     certificate: Certificate,
     expiry: ChainExpiry,
@@ -292,8 +292,8 @@ fn client(
     Ok(client)
 }
 
-/// Loads a certificate chain and its key, and checks that they match. Adds the certificate to `local`, unless its
-/// setting is already listed there.
+/// Loads a certificate chain and its key, and checks that they match. Adds the certificate to `local`, the list of
+/// certificates that this process presents, unless the list already has one from the same setting.
 fn certified(
     pair: &KeyPair,
     provider: &CryptoProvider,

@@ -96,7 +96,7 @@ pub struct Applier {
     /// Changed table rows that the next `publish` passes to the store, and that the tables themselves do not track:
     /// rows of alarms, and rows already taken from a table.
     rows: Vec<TableWrite>,
-    /// The earliest Decklog release that supports everything in the state.
+    /// The earliest Decklog release that supports everything in the replicated state.
     needed_release: u32,
     compacted: Option<Revision>,
     /// Whether a client is waiting for the entry that is being applied.
@@ -270,7 +270,7 @@ impl Applier {
         SnapshotSource::new(self.position, self.keyspace.pinned_snapshot(until), members, rows, bytes)
     }
 
-    /// Returns the earliest Decklog release that supports everything in the state.
+    /// Returns the earliest Decklog release that supports everything in the replicated state.
     pub fn needed_release(&self) -> u32 {
         self.needed_release
     }
@@ -327,8 +327,8 @@ impl Applier {
             return Err(Rejection::UnknownCommand.into());
         };
         self.check_alarms(&kind)?;
-        // A command with `only_in_term` comes from the leader itself, so it has no user whose permissions could be
-        // checked.
+        // A command that is restricted to one raft term (`only_in_term`) comes from the leader itself, so it has no
+        // user whose permissions could be checked.
         if self.tables.auth.is_enabled() && only_in_term == 0 {
             let identity = requester.map(|by| Identity { user: by.user, revision: by.auth_revision });
             let identity = identity.unwrap_or_default();

@@ -26,14 +26,14 @@ use crate::state::mvcc::{self, Compaction, Reader, StoreDigester, WriteBuffer};
 use crate::state::snapshot::StoreSwap;
 use crate::storage::{self, Store, StoreBatch};
 
-/// The shortest pause between compaction slices. A compaction slice returns immediately while a reader is completing
-/// the compaction's hash, so without a pause the thread would spin.
+/// The shortest pause between compaction slices (the short steps that run between store writes). A slice returns
+/// immediately while a reader is completing the compaction's hash, so without a pause the thread would spin.
 const MIN_COMPACTION_PAUSE: Duration = Duration::from_millis(1);
-/// While clients are writing, a compaction pauses after each slice for the slice's duration divided by this number, to
-/// leave disk time for the writes.
+/// While clients are writing, a compaction pauses after each of its steps for the step's duration divided by this
+/// number, to leave disk time for the writes.
 const COMPACTION_PAUSE_DIVISOR: u32 = 4;
-/// After a batch, compaction may run for as long as the batch took to write, up to this limit. With only one slice per
-/// batch, it would fall further and further behind under heavy writes.
+/// After a batch, compaction may run for as long as the batch took to write, up to this limit. With only one short step
+/// per batch, it would fall further and further behind under heavy writes.
 const MAX_COMPACTION_BURST: Duration = Duration::from_millis(500);
 /// Background work treats clients as actively writing for this long after a batch.
 const RECENT_WRITE_TIME: Duration = Duration::from_secs(1);
@@ -41,13 +41,13 @@ const RECENT_WRITE_TIME: Duration = Duration::from_secs(1);
 /// the disk and the store thread.
 const VERIFY_PAUSE: Duration = Duration::from_millis(10);
 const VERIFY_PAUSE_DURING_WRITES: Duration = Duration::from_millis(50);
-/// How often a blocked compaction checks whether readers have released their pins.
+/// How often a blocked compaction checks whether readers have released the old revisions that they pin.
 const PIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A warning is logged at this interval while readers block a compaction.
 const LONG_COMPACTION_TIME: Duration = Duration::from_secs(60);
 /// The interval between cache evictions. Unread data is evicted after one to two intervals.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// The pause between two steps of an eviction.
+/// The pause between two steps of evicting unread data from the store's cache.
 const EVICTION_PAUSE: Duration = Duration::from_secs(1);
 /// Once the disk is full, it counts as full until this much is free. The WAL frees and allocates segments of half this
 /// size.
@@ -67,9 +67,9 @@ pub struct PersistOptions {
     pub batch_interval: Duration,
     /// How long batches are merged before they are written while their total size is small.
     pub small_batch_interval: Duration,
-    /// The number of changes that one compaction slice examines.
+    /// The number of changes that one step of a compaction examines.
     pub compaction_batch: usize,
-    /// The minimum pause between slices of background work.
+    /// The minimum pause between two steps of background work, such as compaction.
     pub compaction_pause: Duration,
 }
 
@@ -118,7 +118,7 @@ pub struct Persist {
     /// Computes checksums of written changes for later compactions. `None` while a received snapshot is about to
     /// replace the store.
     digester: Option<StoreDigester>,
-    /// When to verify more of the values that startup did not read. `None` once none are left.
+    /// When to verify more of the stored values that were not read at startup. `None` once none are left.
     next_verification: Option<Instant>,
     scrub: Scrub,
     compaction: Option<Compaction>,
@@ -131,17 +131,19 @@ pub struct Persist {
     /// The revision of the last sweep, which is a compaction that removed every dropped change from the store.
     swept_through: watch::Sender<Revision>,
     leftovers: Option<sweeps::Leftovers>,
-    /// Whether the current compaction only completes an earlier one, which was partial or interrupted by a restart.
+    /// Whether the current compaction only completes an earlier one, which left some compacted changes in the store or
+    /// was interrupted by a restart.
     is_resumed: bool,
-    /// Once the store has this many bytes in use, no compaction is partial.
+    /// Once the store has this many bytes in use, every compaction removes all compacted changes instead of leaving
+    /// some for later.
     sweep_threshold_bytes: u64,
     /// The callers that wait for the running defragmentation.
     defrag_callers: Vec<DefragmentReply>,
     /// Callers whose defragmentation has not started, each with the compacted revision at the time of its request.
     queued_defrags: Vec<(Revision, DefragmentReply)>,
-    /// The pause before the next slice of background work.
+    /// The pause before the next step of background work, such as compaction.
     slice_pause: Duration,
-    /// Whether the cleaner may have more block file space to reclaim.
+    /// Whether more unused space may remain to be reclaimed in the store's block files.
     is_cleaning: bool,
     last_write: Option<Instant>,
     metrics: PersistMetrics,
@@ -210,8 +212,8 @@ impl Persist {
                 break flushed;
             }
         };
-        // Trim the write buffer only after the fsync. On a full disk, a failed fsync can drop the batch from the store,
-        // and readers would then find its changes nowhere.
+        // Remove the batch's changes from the in-memory write buffer only after the fsync. On a full disk, a failed
+        // fsync can drop the batch from the store, and readers would then find its changes nowhere.
         if let Some(last) = batch.changes.last() {
             self.write_buffer.remove_written(last.at);
         }
@@ -268,7 +270,7 @@ impl Persist {
         self.compaction.is_some()
     }
 
-    /// Runs one slice of the current compaction.
+    /// Runs one short step of the current compaction.
     ///
     /// # Errors
     /// I/O errors.
@@ -396,8 +398,8 @@ impl Persist {
         }
     }
 
-    /// Updates the disk-full flag. The disk is full if `bytes` more would not fit without using the reserve. It then
-    /// stays full until `FREE_BYTES_AFTER_FULL` bytes are free.
+    /// Updates the disk-full flag. The disk is full if `bytes` more would not fit without using the space that the
+    /// store reserves for committed changes. It then stays full until `FREE_BYTES_AFTER_FULL` bytes are free.
     fn update_disk_full(&mut self, bytes: u64) -> Result<(), Error> {
         let was_full = self.progress.disk_full();
         let bytes = if was_full { bytes.max(FREE_BYTES_AFTER_FULL) } else { bytes };

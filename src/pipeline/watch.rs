@@ -43,7 +43,7 @@ pub struct WatchCreate {
     pub range_end: Bytes,
     /// The first revision to watch, or 0 to start at the next change.
     pub start_revision: i64,
-    /// The watch ID within the stream, or 0 to let the hub assign one.
+    /// The watch ID within the stream, or 0 to let the server assign one.
     pub id: i64,
     pub wants: WatchOptions,
 }
@@ -68,8 +68,8 @@ pub enum WatchRefusal {
     DuplicateId,
     #[error("mvcc: required revision has been compacted")]
     NegativeStart,
-    /// The watcher failed a check before reaching the hub, such as the permission check, or the memory budget for
-    /// watchers is exhausted.
+    /// The request failed an earlier check, such as the permission check, or the memory budget for watchers is
+    /// exhausted.
     #[error("{text}")]
     NotAllowed { code: tonic::Code, text: &'static str },
 }
@@ -77,7 +77,7 @@ pub enum WatchRefusal {
 /// The events in one response to one watcher. There is usually only one.
 pub type Events = SmallVec<[EncodedEvent; 1]>;
 
-/// A response from the hub to a watch stream.
+/// A response to a watch stream from the hub, which owns all watchers.
 #[derive(Debug)]
 pub enum HubResponse {
     Created {
@@ -110,8 +110,8 @@ pub enum HubResponse {
     },
 }
 
-/// A response in a stream's queue. A response to a request holds that request's permit, which is released when the
-/// response is dropped.
+/// A response in a stream's queue. A response to a request counts against the stream's limit of outstanding requests
+/// until the response is dropped.
 #[derive(Debug)]
 pub struct QueuedResponse {
     pub answer: HubResponse,
@@ -121,21 +121,21 @@ pub struct QueuedResponse {
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-/// A group of responses that the hub sends to a stream as one queue item.
+/// A group of responses that is sent to a watch stream as one queue item.
 struct Delivery {
     responses: Vec<QueuedResponse>,
     /// The memory budget permit for the events in `responses`.
     permit: Option<Permit>,
 }
 
-/// Counters of the hub, for the metrics.
+/// Counters of watch activity, for the metrics.
 #[derive(Debug, Default)]
 pub struct HubStats {
     pub streams: AtomicU64,
     pub watchers: AtomicU64,
     pub slow_watchers: AtomicU64,
     pub events_sent: AtomicU64,
-    /// The number of change batches that are waiting for the hub.
+    /// The number of change batches that are queued for delivery to watchers.
     pub waiting_batches: AtomicU64,
 }
 

@@ -33,9 +33,8 @@ pub use backup::CheckedBackup;
 pub use observer::StageObserver;
 pub use thread::ApplyThread;
 
-/// How long a snapshot transfer may delay compactions, plus one second for each `CAPTURE_BYTES_PER_SECOND` of its size.
-/// A slower transfer fails only if there is a newer compaction. The message of `snapshot::Error::Expired` quotes this
-/// speed.
+/// How long a snapshot transfer may delay compactions, plus one second for each MiB of the snapshot. A slower transfer
+/// fails only if there is a newer compaction. The message of `snapshot::Error::Expired` quotes this speed.
 const CAPTURE_TIME: Duration = Duration::from_secs(600);
 const CAPTURE_BYTES_PER_SECOND: u64 = 1 << 20;
 

@@ -1,6 +1,6 @@
-//! Determines a member's identity at its first startup outside auto mode, as in etcd. The identity comes from the
-//! configuration, or from the members of the cluster that it joins. Only `--rejoin` modifies the cluster: it requests
-//! membership changes that replace this member's old ID with a new one.
+//! Determines a member's identity at its first startup without `--initial-cluster-state=auto`, as in etcd. The identity
+//! comes from the configuration, or from the members of the cluster that it joins. Only `--rejoin` modifies the
+//! cluster: it requests membership changes that replace this member's old ID with a new one.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -16,8 +16,8 @@ use crate::storage::datadir::{self, Incarnation, MemberIdentity};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::log::member_change::Kind as Change;
 
-/// The timeout for one membership change. The other members may first need to elect a leader, and to have been
-/// connected long enough for the reconfiguration check.
+/// The timeout for each membership change that `--rejoin` requests. The other members may first need to elect a leader,
+/// and to have been connected long enough for `--strict-reconfig-check`.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How many times a joining member requests the member list. Each attempt waits at least 2 s for an unresponsive
 /// member, so each member gets the 10 s in total that etcd allows.
@@ -103,8 +103,8 @@ async fn rejoin(config: &Config, other_urls: &[String], tls: &Tls) -> Result<Mem
     join(config, &known)
 }
 
-/// Rejects `--standby` if the cluster lists this member as a voter. A standby must neither replace a voter nor become
-/// one.
+/// Rejects `--standby` if the cluster lists this member as a voter. A standby (a permanent learner) must neither
+/// replace a voter nor become one.
 fn check_role(config: &Config, listed: &pb::Member) -> Result<(), Error> {
     if config.member.is_standby && !listed.is_learner {
         return Err(Error::FirstStart(Wait::StandbyIsVoter(listed.id).to_string()));
@@ -157,7 +157,7 @@ async fn change(
     }
 }
 
-/// Returns whether the member list in `known` already reflects the removal or addition.
+/// Returns whether the member list in `known` already reflects `change`, which removes or adds a member.
 fn is_applied(known: &KnownCluster, change: &MemberChange) -> bool {
     let is_listed = |id: u64| known.members.iter().any(|member| member.id == id);
     match &change.kind {
@@ -222,8 +222,9 @@ fn join(config: &Config, known: &KnownCluster) -> Result<MemberIdentity, Error> 
     if has_started(known, member) {
         return Err(Error::FirstStart(already_bootstrapped(member.id)));
     }
-    // Skip the standby check if there are exactly two voters. A standby that was mistakenly added as the second voter
-    // has cost the cluster its quorum, and only starting it restores the quorum.
+    // With exactly two voters, allow `--standby` even for a member that is listed as a voter. A standby (meant to be a
+    // permanent learner) that was mistakenly added as the second voter has cost the cluster its quorum, and only
+    // starting it restores the quorum.
     if known.members.iter().filter(|member| !member.is_learner).count() != 2 {
         check_role(config, member)?;
     }

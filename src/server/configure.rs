@@ -33,8 +33,9 @@ pub fn configure(
         return from_current;
     }
     let mut from_former = load();
-    // Stay in the former directory if returning fails: a user who may not enter the image's working directory has no
-    // files in it either.
+    // Return to the image's working directory unless that of earlier images matches the configuration better. Stay in
+    // the earlier one if returning fails: a user who may not enter the image's working directory has no files in it
+    // either.
     if evidence(&from_former) <= current_evidence && std::env::set_current_dir(&current).is_ok() {
         return from_current;
     }

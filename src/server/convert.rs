@@ -23,7 +23,8 @@ use crate::storage::{self, EtcdVersions};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const MEBIBYTE: u64 = 1 << 20;
 
-/// Why a conversion failed. The server that could start on the directory before, etcd or Decklog, still can.
+/// Why converting a data directory failed. The server that could start on the directory before, etcd or Decklog, still
+/// can.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("{0} contains no etcd or Decklog data; specify the data directory, which contains member/")]

@@ -13,8 +13,8 @@ use crate::storage::datadir::{self, DataDirPaths, MemberIdentity};
 /// How long startup waits for the searches for existing data. A slower search logs its result later.
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
-/// Logs the bootstrap, and searches for existing data. Call this after creating the data directory, and before this
-/// member writes to its backup.
+/// Logs that a new cluster is being bootstrapped, and searches for existing data that the operator may have meant to
+/// use. Call this after creating the data directory, and before this member writes to its backup.
 pub(super) async fn log_bootstrap(config: &Config, identity: MemberIdentity) {
     let data_dir = absolute(&config.data_dir).unwrap_or_else(|_no_working_directory| config.data_dir.clone());
     tracing::info!(data_dir = %data_dir.display(), "beginning a new, empty cluster");

@@ -23,8 +23,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// The ID and the peer URLs of another member.
 type PeerAddress = (MemberId, Vec<String>);
 
-/// Opens the store outside auto mode, or replaces it if it is lost. While no replacement is available, a corrupt store
-/// is kept, and opening it is retried.
+/// Opens the store, or replaces it if it is lost. Not used under `--initial-cluster-state=auto`. While no replacement
+/// is available, a corrupt store is kept, and opening it is retried.
 ///
 /// # Errors
 /// See `Error`.
@@ -177,7 +177,8 @@ async fn current_members(
     if removed.contains(&request.member) {
         return Err(Error::Removed(request.member));
     }
-    // A standby is the last choice, because it may be distant, and the voters do not check its data.
+    // A standby (a permanent learner) is the last choice as a snapshot source, because it may be distant, and the
+    // voters do not check its data.
     members.sort_by_key(|member| member.is_standby());
     let sources = members.into_iter().filter(|member| member.id != request.member.0);
     Ok(sources.map(|member| (MemberId(member.id), member.peer_ur_ls)).collect())

@@ -15,7 +15,8 @@ use crate::telemetry::logging;
 
 /// Long enough for the tokio runtime to deliver a signal that has already arrived.
 const SIGNAL_DELIVERY_TIME: Duration = Duration::from_millis(10);
-/// Appended on a standby to any error that recommends `--rejoin`, because that flag needs a leader that runs Decklog.
+/// Appended on a standby (a permanent learner) to any error that recommends `--rejoin`, because that flag needs a
+/// leader that runs Decklog.
 const REATTACH_STANDBY: &str = ". If the voters run etcd, --rejoin does not work: detach and reattach this standby \
                                 instead (docs/standby-etcd.md#detach-the-standby)";
 
@@ -95,8 +96,8 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
                 true
             }
             failed = running.failed() => {
-                // In auto mode, the process may restart itself to repair its data. Exit on a shutdown signal until
-                // then, so that the restart does not lose the signal.
+                // Under `--initial-cluster-state=auto`, the process may restart itself to repair its data. Exit on a
+                // shutdown signal until then, so that the restart does not lose the signal.
                 early_stop = config.member.auto.as_ref().and_then(|_| EarlyStop::start().ok());
                 return Err(failed.into());
             }
@@ -111,8 +112,8 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
         tracing::info!("stopped");
         Ok(())
     });
-    // Stop all tasks first, so that none writes the persisted startup state while the corruption is recorded in it
-    // below.
+    // Stop all tasks first, so that none writes the persisted startup state while `record_damage` records any data
+    // corruption in it.
     drop(runtime);
     let error = result.as_ref().err().and_then(|error| error.downcast_ref::<server::Error>());
     let can_repair = error.is_some_and(|error| startup::record_damage(&config, error));

@@ -317,9 +317,8 @@ impl Stages {
         tokio::spawn(track_state);
         accept(for_clients, client_workers);
         self.start_jobs(&mut jobs, config, leaderless_sender);
-        let front = FrontEnd { stop, in_flight, threads, addresses, jobs };
         Ok(RunningServer {
-            front,
+            front: FrontEnd { stop, in_flight, threads, addresses, jobs },
             data_dir: self.data_dir,
             consensus: self.consensus,
             removed: self.peers.removed(),

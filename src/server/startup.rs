@@ -52,9 +52,10 @@ pub(super) struct Startup {
     started_at: Instant,
     /// The contents of `auto.json` as last read or written.
     stored_state: Option<PersistedState>,
-    /// Locks the data directory against a second process while this one decides.
+    /// Locks the data directory against a second process while this one decides how to start.
     lock: Option<UnopenedDir>,
-    /// The result of `NextStep::Inspect`. It is valid only while `lock` is held.
+    /// The member's state as read from the WAL and the store without serving. It is valid only while the data directory
+    /// stays locked.
     inspected: Option<LocalMember>,
     damage: Option<FoundDamage>,
     backup: BackupReader,
@@ -77,7 +78,7 @@ enum Opening {
 impl Startup {
     pub fn new(config: &Config, tls: &Tls, metrics: Metrics) -> Self {
         let flags = flags::of(config);
-        // `decklog doctor` cannot read a member's flags, so these settings are exported as metrics.
+        // `decklog doctor` cannot read a member's flags, so the three settings below are exported as metrics.
         metrics.internal().max_learners.set(i64::try_from(config.member.max_learners).unwrap_or(i64::MAX));
         metrics.internal().unsafe_no_fsync.set(config.member.skips_wal_fsync.into());
         metrics.internal().standby.set(config.member.is_standby.into());
@@ -215,8 +216,8 @@ impl Startup {
     ) -> NextStep {
         // A process that made contact during the poll may have data, so it must be polled before a bootstrap.
         self.decider.add_callers(self.status.take_callers());
-        // Only a round with responses uses the backup. Reading the content here may consume it, so other rounds must
-        // not.
+        // Only a decision that has poll responses uses the cached backup content. `content` discards an expired value
+        // after returning it, so do not call it for other decisions.
         let backup = responses.as_ref().and_then(|_| self.backup.content());
         let backup_end = match self.config.member.features.backup {
             Some(_) => self.backup_end.map(|(end, _)| end),

@@ -168,7 +168,7 @@ impl RunningServer {
             || store.is_finished() || self.consensus.progress().disk_full() && self.mailbox.is_full();
         wait(Duration::MAX, || apply.is_finished() || is_stuck()).await;
         self.mailbox.close();
-        // The stages exit in this order: apply exits after consensus, and the watch hub after apply.
+        // The stages exit in this order: apply exits after consensus, and the watch stage after apply.
         join(vec![consensus, apply, watch, store]).await?;
         self.stop_peers.send_replace(true);
         let mut serving_threads = self.front.threads;

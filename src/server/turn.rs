@@ -16,9 +16,9 @@ use crate::telemetry::metrics::Metrics;
 
 /// An idle apply thread delivers up to this many changes to watchers itself, which saves waking the watch thread.
 const MAX_DIRECT_CHANGES: usize = 8;
-/// An apply batch publishes early once this many table rows have changed. A lease takes a few bytes in the raft log,
-/// but a hundred times as much in a store batch. A member that is catching up would otherwise put all its leases into
-/// one store batch.
+/// An apply batch publishes early once this many rows of the tables outside the key space, such as leases, have
+/// changed. A lease takes a few bytes in the raft log, but a hundred times as much in a store batch. A member that is
+/// catching up would otherwise put all its leases into one store batch.
 const MAX_CHANGED_ROWS: usize = 1000;
 
 /// One apply batch, or one snapshot installation. It borrows the state machine, and everything that receives the

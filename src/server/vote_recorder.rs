@@ -15,7 +15,7 @@ pub(super) struct VoteRecorder {
     /// votes are sent without being recorded.
     terms: SyncSender<(u64, SyncSender<()>)>,
     last_term: u64,
-    /// How long a vote waits for the file to be written before it is sent anyway.
+    /// How long a raft vote waits for the vote file to be written before it is sent anyway.
     timeout: Duration,
 }
 

@@ -58,8 +58,8 @@ impl Alarms {
         rows
     }
 
-    /// Replaces all alarms with those of a received snapshot. Produces no changed rows, because the snapshot's store
-    /// already has them.
+    /// Replaces all alarms with those of a received snapshot. No rows need to be written, because the store received
+    /// with the snapshot already has them.
     pub fn replace(&self, other: &Self) {
         self.active.store(other.active.load_full());
     }

@@ -65,9 +65,10 @@ pub struct Identity {
 #[derive(Clone, Default)]
 pub struct Auth {
     directory: Arc<ArcSwap<UserDirectory>>,
-    /// A copy of `UserDirectory::is_enabled` that is cheaper to read, because every call checks it.
+    /// Whether authentication is enabled. This copies the flag in `UserDirectory`, and is cheaper to read on every
+    /// call.
     is_enabled: Arc<AtomicBool>,
-    /// Changed rows that `take_rows` has not returned yet. Only `apply` takes this lock.
+    /// Changed rows of the auth table that `take_rows` has not yet returned for storing. Only `apply` takes this lock.
     rows: Arc<Mutex<Vec<TableWrite>>>,
     sessions: Sessions,
     /// Recent checksums of the users and roles. `apply` records them, and the consistency check between members reads
@@ -171,8 +172,8 @@ impl Auth {
         Ok(())
     }
 
-    /// Grants a permission to a role with etcd's exact behaviour, for an entry that etcd proposed. See
-    /// `UserDirectory::grant_as_etcd`.
+    /// Grants a permission to a role exactly as etcd does, for an entry that etcd proposed. Any permission type is
+    /// accepted, and a duplicate may be added. See `UserDirectory::grant_as_etcd`.
     pub(crate) fn grant_as_etcd(
         &self,
         request: &pb::AuthRoleGrantPermissionRequest,
@@ -184,8 +185,8 @@ impl Auth {
         Ok(())
     }
 
-    /// Replaces all users and roles with those of a received snapshot. Produces no changed rows, because the snapshot's
-    /// store already has them.
+    /// Replaces all users and roles with those of a received snapshot. No rows need to be written, because the store
+    /// received with the snapshot already has them.
     pub fn replace(&self, other: &Self) {
         self.rows.lock().clear();
         let received = other.directory.load_full();
@@ -196,7 +197,7 @@ impl Auth {
         self.publish(received);
     }
 
-    /// Returns the rows that have changed since the last call.
+    /// Returns the rows of the auth table that have changed since the last call.
     pub fn take_rows(&self) -> Vec<TableWrite> {
         std::mem::take(&mut self.rows.lock())
     }
@@ -222,8 +223,8 @@ pub fn check(
         Kind::DeleteRange(delete) => authorizer.delete(delete),
         Kind::Txn(txn) => authorizer.txn(txn),
         Kind::LeaseRevoke(revoke) => authorizer.lease(revoke.id, Access::Write),
-        // The password was checked before the login was proposed. Earlier releases do not record the auth revision of
-        // that check, so accept their logins.
+        // Accept a login with auth revision 0. It comes from an earlier Decklog release, which checked the password
+        // before proposing the login, but did not record the auth revision of that check.
         Kind::Auth(AuthChange { kind: Some(Change::Login(_)) }) if identity.revision == 0 => Ok(()),
         Kind::Auth(AuthChange { kind: Some(Change::Login(_)) }) => users.check_user(identity),
         Kind::Auth(_) => users.check_admin(identity),

@@ -50,7 +50,8 @@ impl UndecodableEntry {
         Self { index, source }
     }
 
-    /// Checks whether the error is about an entry that etcd wrote. The message then already contains its own remedy.
+    /// Checks whether the error is about an entry that etcd wrote. The error message then already tells the operator
+    /// what to do.
     pub(crate) fn is_etcd_entry(&self) -> bool {
         self.source.to_string().contains(ETCD_CAUSE_PREFIX)
     }
@@ -183,8 +184,8 @@ pub fn allowed_when_full(command: &Command) -> bool {
             | Kind::Auth(_),
         ) => true,
         Some(Kind::Txn(txn)) => txn_allowed_when_full(txn),
-        // Allow clearing checkpoints, which lease renewals require. That happens only once per lease, because new
-        // checkpoints are rejected.
+        // Allow clearing lease checkpoints (stored remaining TTLs), which lease renewals require. That happens only
+        // once per lease, because new checkpoints are rejected while the disk is full.
         Some(Kind::LeaseCheckpoint(request)) => {
             request.checkpoints.iter().all(|checkpoint| checkpoint.remaining_ttl == 0)
         }

@@ -40,11 +40,11 @@ pub struct Leases(Arc<Mutex<Inner>>);
 struct Inner {
     leases: HashMap<LeaseId, Lease>,
     keys: LeasedKeys,
-    /// The current checksum over all leases, which members compare. It and `checksums`, its recent history, are valid
-    /// once `start_checksums` has been called.
+    /// The current checksum over all leases, which members compare to detect divergence. This field and its recent
+    /// history in `checksums` are only valid once `start_checksums` has been called.
     checksum: u64,
     checksums: RecentChecksums,
-    /// Changed rows that `take_rows` has not returned yet.
+    /// Changed rows of the lease table that `take_rows` has not yet returned for storing.
     rows: Vec<TableWrite>,
     deadlines: Deadlines,
     /// The last term in which this member, as the leader, reset all deadlines.
@@ -111,7 +111,8 @@ impl Leases {
         Self::with_keys(store, LeasedKeys::from_attachments(attachments))
     }
 
-    /// Loads the leases from `store`, and attaches `keys` to them. Fails as `recover` does.
+    /// Loads the leases from `store`, and attaches `keys` to them. Fails on a disk error, an invalid row, or a key with
+    /// an unknown lease.
     pub(crate) fn with_keys(store: &dyn Store, keys: LeasedKeys) -> Result<Self, Error> {
         let mut inner = Inner { keys, ..Inner::default() };
         for (key, value) in store.table(Table::Lease)? {
@@ -230,12 +231,12 @@ impl Leases {
         inner.pending_checkpoints.clear();
     }
 
-    /// Returns the number of rows that `take_rows` would return.
+    /// Returns the number of changed lease rows that `take_rows` has not yet returned for storing.
     pub(crate) fn changed_row_count(&self) -> usize {
         self.0.lock().rows.len()
     }
 
-    /// Returns the rows that have changed since the last call.
+    /// Returns the rows of the lease table that have changed since the last call.
     pub fn take_rows(&self) -> Vec<TableWrite> {
         std::mem::take(&mut self.0.lock().rows)
     }
@@ -264,7 +265,7 @@ impl Leases {
         true
     }
 
-    /// Returns the last term for which `lead` has succeeded.
+    /// Returns the last term in which this member, as the leader, reset all lease deadlines.
     pub(crate) fn deadlines_term(&self) -> Term {
         self.0.lock().deadlines_term
     }

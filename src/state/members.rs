@@ -28,7 +28,7 @@ const REMOVED: u8 = b'r';
 /// The key of the row that holds a downgrade's target version. Releases without downgrade support treat this row as
 /// corrupt.
 const DOWNGRADE: &[u8] = b"d";
-/// The key of the row that holds etcd's cluster version while the cluster is mixed.
+/// The key of the row that holds etcd's cluster version while the cluster may contain etcd members.
 const MIXED: &[u8] = b"m";
 /// The key of the row that holds the cluster size set by `decklog resize`.
 pub(crate) const SIZE_KEY: &[u8] = b"s";
@@ -127,9 +127,9 @@ impl Membership {
         self.members.values().filter(|member| member.is_standby()).count()
     }
 
-    /// Returns the learner limit to include in a proposal that adds a learner. Standbys do not count against
-    /// `--max-learners`, so that a voter can still be replaced. In a mixed cluster they do count, because etcd's
-    /// entries cannot carry a limit.
+    /// Returns the learner limit to include in a proposal that adds a learner. Standbys (permanent learners) do not
+    /// count against `--max-learners`, so that a voter can still be replaced. They do count while the cluster may
+    /// contain etcd members, because etcd's entries cannot carry a limit.
     pub(crate) fn learner_limit(&self, max_learners: usize) -> usize {
         if self.mixed.is_some() { max_learners } else { max_learners.saturating_add(self.standbys()) }
     }
@@ -166,8 +166,8 @@ impl Membership {
         self.mixed.as_deref()
     }
 
-    /// Returns the cluster size set by `decklog resize`, which is never 0. A mixed cluster has none, because etcd
-    /// cannot store it.
+    /// Returns the cluster size set by `decklog resize`, which is never 0. A cluster that may contain etcd members has
+    /// none, because etcd cannot store it.
     pub(crate) fn wanted_size(&self) -> Option<u32> {
         self.size
     }
@@ -267,8 +267,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Checks whether an entry that adds a member is the first entry of a raft log that etcd created, and so must
-    /// enable mixed mode.
+    /// Checks whether an entry that adds a member is the first entry of a raft log that etcd created. Such an entry
+    /// must mark the cluster as mixed, meaning that it may contain etcd members.
     ///
     /// etcd adds its initial members through entries, which a joining member may replay from an empty membership. In
     /// any other case, the membership is never empty: Decklog's initial members exist before its first entry, and the
@@ -314,7 +314,7 @@ fn size_row(size: Option<u32>) -> TableWrite {
 #[derive(Clone, Debug)]
 pub struct Members {
     membership: Arc<ArcSwap<Membership>>,
-    /// Changed rows that `take_rows` has not returned yet. Only `apply` uses them.
+    /// Changed rows of the member table that `take_rows` has not yet returned for storing. Only `apply` uses them.
     rows: Arc<Mutex<Vec<TableWrite>>>,
 }
 
@@ -384,7 +384,8 @@ impl Members {
         self.membership.store(Arc::new(membership));
     }
 
-    /// Records the cluster version that an etcd leader has determined. Does nothing unless the cluster is mixed.
+    /// Records the cluster version that an etcd leader has determined. Does nothing unless the cluster may contain etcd
+    /// members.
     pub(crate) fn set_etcd_version(&self, version: String) {
         let membership = self.now();
         if membership.mixed.is_some() {
@@ -399,7 +400,7 @@ impl Members {
         self.membership.store(Arc::new(membership));
     }
 
-    /// Returns the rows that have changed since the last call.
+    /// Returns the rows of the member table that have changed since the last call.
     pub fn take_rows(&self) -> Vec<TableWrite> {
         std::mem::take(&mut self.rows.lock())
     }

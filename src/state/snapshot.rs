@@ -33,7 +33,8 @@ pub enum Error {
     /// The received data is incomplete or differs from what was sent. All of it is discarded.
     #[error("the received snapshot is damaged: {0}")]
     Damaged(String),
-    /// The receiver was too slow, so the snapshot's pin expired and a compaction may have removed its data.
+    /// The receiver was too slow, so the snapshot's protection from compaction expired and its data may have been
+    /// removed.
     #[error(
         "the receiver read the snapshot too slowly; while the history is being compacted, a transfer needs at least \
          1 MiB/s"
@@ -88,7 +89,8 @@ pub struct StoreSwap {
 pub struct StagedStore {
     pub store: Arc<dyn Store>,
     keeps_files: AtomicBool,
-    /// Whether a staged store exists. All clones of an importer share it.
+    /// Whether a store for an incoming snapshot exists, which limits receiving to one snapshot at a time. All clones of
+    /// an importer share this flag.
     is_busy: Arc<AtomicBool>,
 }
 

@@ -112,7 +112,7 @@ impl Blocks {
         Ok(blocks)
     }
 
-    /// Write-locks the block index for `WrittenBlocks::publish` or `WrittenBlocks::roll_back`. Readers block until the
+    /// Write-locks the block index, so that the caller can publish or roll back written blocks. Readers block until the
     /// guard is dropped.
     pub fn lock_index(&self) -> RwLockWriteGuard<'_, BlockIndex> {
         self.index.write()

@@ -105,7 +105,8 @@ fn multiply(left: u32, right: u32) -> u32 {
     }
     // Shift so that the highest bit is the coefficient of x^0, and the lower half starts at x^32.
     product <<= 1;
-    // Without its two inversions, a CRC multiplies by x^32 and reduces.
+    // Reduce the product's lower half modulo the CRC polynomial. Without its initial and final inversion, a CRC
+    // multiplies its input by x^32 and does that reduction.
     (product >> 32) as u32 ^ !crc32c::crc32c_append(!0, &product.to_le_bytes()[..4])
 }
 

@@ -50,11 +50,12 @@ pub(crate) use unopened::{
 pub(crate) use v2_data::V2DataMark;
 pub(crate) use votes::VoteFile;
 
-/// The format number of a new data directory. Data that requires release N (see `src/base/version.rs`) raises it by N.
+/// The format number of a new data directory. Data that requires Decklog's compatibility level N (`RELEASE` in
+/// `src/base/version.rs`) raises it by N.
 const FORMAT: u32 = 5;
 const NEWEST_FORMAT: u32 = FORMAT + RELEASE;
-/// The oldest format that this version reads. Format 3 has no salts in the WAL. Formats below 5 have no block
-/// summaries.
+/// The oldest data directory format that this version reads. Format 3 has no random salts in the WAL's checksums.
+/// Formats below 5 have no summaries of the store's data blocks.
 const OLDEST_FORMAT: u32 = 3;
 const IDENTITY: &str = "decklog.json";
 pub(crate) const LOCK: &str = "lock";
@@ -278,7 +279,7 @@ impl DataDir {
         if self.identity.joins { &self.identity.members } else { &[] }
     }
 
-    /// Returns the stored information about the other members.
+    /// Returns the stored peer URLs and data directory IDs of the cluster's members.
     pub fn known(&self) -> &Arc<KnownMembers> {
         &self.known
     }
@@ -320,7 +321,8 @@ pub fn complete(root: &Path, identity: &MemberIdentity, is_newest: bool) -> Resu
     complete_for(root, identity, if is_newest { RELEASE_OF_USERS } else { 0 })
 }
 
-/// Completes a data directory by writing its identity file, in the format for data that requires `release`.
+/// Completes a data directory by writing its identity file, with a format number that Decklog versions below the
+/// compatibility level `release` refuse.
 pub(crate) fn complete_for(root: &Path, identity: &MemberIdentity, release: u32) -> Result<(), Error> {
     write_identity(root, identity, FORMAT + release)
         .map_err(|source| Error::Io { path: root.display().to_string(), source })

@@ -51,7 +51,7 @@ use row_checksum::RowChecksum;
 /// Bytes of database rows in a typical store batch. The remaining data of a batch goes to block files.
 const BATCH_ROW_BYTES: u64 = 256 << 10;
 
-/// A sled database, either live or staged, with the state needed to reopen or replace it.
+/// A sled database, either live or staged (still being populated), with the state needed to reopen or replace it.
 pub(super) struct Engine {
     directory: PathBuf,
     /// The size of sled's cache if the rows do not all fit into memory; see `resident`.
@@ -62,7 +62,8 @@ pub(super) struct Engine {
     /// The lock is never contended.
     unverified: Mutex<Option<PathBuf>>,
     ballast: Ballast,
-    /// Whether the database is staged (still being populated). Only the live database may use the ballast.
+    /// Whether the database is staged (still being populated). Only the live database may use the ballast, the file
+    /// that reserves space for a full disk.
     is_staged: AtomicBool,
     /// Offset up to which disk space is allocated for the live database's file; 0 if unknown.
     allocated: AtomicU64,
@@ -80,12 +81,13 @@ struct WriterState {
     is_unflushed: bool,
     checksum: RowChecksum,
     startup_copy: Option<StartupCopy>,
-    /// The number of the database for which this process has created the marker that enforces the row checksum.
+    /// The number of the database in which this process has created the marker file that makes startup verify the
+    /// checksum over all rows.
     enforced_for: Option<u64>,
 }
 
 impl Engine {
-    /// Creates an engine in the staged state. `mark_live` makes it live.
+    /// Creates an engine that counts as staged (not yet the store's live database) until `mark_live` is called.
     fn from_parts(directory: &Path, live: LiveDatabase, checksum: RowChecksum, cache_bytes: u64) -> Self {
         Self {
             directory: directory.to_owned(),
@@ -133,7 +135,7 @@ impl Engine {
         if self.is_staged() { attempt() } else { with_ballast(&self.ballast, share, attempt) }
     }
 
-    /// Marks this database as the live one, which may use the ballast.
+    /// Marks this database as the live one, which may use the ballast (the file that reserves space for a full disk).
     fn mark_live(&self) {
         self.is_staged.store(false, Ordering::Release);
     }
@@ -229,8 +231,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Creates the marker that makes startup verify the row checksum, provided that the stored checksum is up to date.
-    /// All batches must be durable.
+    /// Creates the marker file that makes startup verify the checksum over all rows, provided that the stored checksum
+    /// is up to date. All batches must be durable.
     fn enforce_checksum(&self, writing: &mut WriterState) {
         let number = self.live.load().number;
         if writing.enforced_for != Some(number)
@@ -340,8 +342,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Preallocates space for a write that has already been accepted, releasing ballast if necessary. Fails if too
-    /// little ballast would be left to reopen the database after a failed write.
+    /// Preallocates space for a write that has already been accepted, shrinking the ballast (the reserve file) if
+    /// necessary. Fails if too little ballast would be left to reopen the database after a failed write.
     fn allocate_with_ballast(&self, number: u64, needed: u64, share: BallastShare) -> Result<(), Error> {
         let allocated = self.preallocate(number, needed);
         if self.is_staged() {

@@ -62,8 +62,8 @@ pub(crate) struct HangDetector {
 }
 
 impl HangDetector {
-    /// Samples the thread, and returns the number of ticks for which it has slept during `task`. The count resets when
-    /// `task` changes.
+    /// Samples the monitored thread, and returns the number of ticks for which it has slept during `task`, its current
+    /// unit of work. The count resets when `task` changes.
     pub fn tick(&mut self, thread: &WatchedThread, task: Option<u64>) -> u32 {
         if task != self.task {
             *self = Self { task, ticks: 0 };

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use crate::base::ids::{FullRevision, Revision};
 
-/// The arguments of `Store::remove`. For `from`, `through` and `limit`, see `Store::retain`.
+/// The arguments of `Store::remove`. One call examines about `limit` of the changes in `from..=through`.
 pub struct Removal<'a> {
     /// The revision ranges to examine, sorted and non-overlapping. Changes outside them are kept, and need not be read.
     pub(crate) ranges: &'a [Range<FullRevision>],
@@ -21,10 +21,10 @@ pub(crate) enum Effort {
     /// Removes every change that the `keep` callback rejects.
     #[default]
     Full,
-    /// May leave rejected changes in place if removing them would copy more bytes than it frees.
+    /// May leave removable changes in place if removing them would copy more bytes than it frees.
     Cheap,
-    /// Copies as little as possible, for a nearly full disk. It leaves changes as `Cheap` does, does not merge small
-    /// blocks, and postpones the cleaner.
+    /// Copies as little as possible, for a nearly full disk. It may leave removable changes in place as `Cheap` does,
+    /// does not merge small blocks, and postpones reclaiming block file space.
     Minimal,
 }
 

@@ -124,7 +124,7 @@ impl DiskStore {
         let applied = AppliedRow { position, in_use: in_use.saturating_sub(slice.dropped_bytes) };
         let after = WriteState { applied, open: OpenBlock::default() };
         self.commit(writer, RowBatch::default(), after, slice.changes, BallastShare::Compaction)?;
-        // Flush immediately, because the cleaner can reclaim the removed blocks only after the batch is durable.
+        // Flush immediately, because the space of the removed blocks can be reclaimed only after the batch is durable.
         self.flush_batch(writer)?;
         self.update_size();
         Ok(())
@@ -152,8 +152,8 @@ impl Store for DiskStore {
         // completes a compaction.
         let share =
             if batch.changes.is_empty() { BallastShare::Compaction } else { BallastShare::StoreBatch };
-        // The cleaner must copy data before it can free any. If new revisions used up its working space, the disk would
-        // stay full forever.
+        // The cleaner, which reclaims block file space, must copy data before it can free any. If new revisions used up
+        // the space for those copies, the disk would stay full forever.
         if share == BallastShare::StoreBatch
             && self.file_to_empty(&writer, Goal::WorkingSpace).is_some()
             && self.engine.spare_bytes() == 0
@@ -226,12 +226,12 @@ impl Store for DiskStore {
         keep: &mut dyn FnMut(&StoredChange) -> bool,
     ) -> Result<Option<FullRevision>, Error> {
         let mut writer = self.writer.lock();
-        // A compaction slice writes new blocks but frees no file space. If the cleaner is behind, run a cleaner step
-        // instead, and let the caller repeat this slice.
+        // A compaction slice (step) writes new blocks but frees no file space; only the cleaner does. If the cleaner is
+        // behind, run a cleaner step instead, and let the caller repeat this slice.
         match self.clean_for(&mut writer, Goal::for_removal(removal)) {
             Ok(true) => return Ok(Some(removal.from)),
-            // Continue even if the cleaner has no space to copy: the slice may leave entirely dead files, which it can
-            // free without copying.
+            // Continue compacting even if there is no disk space to reclaim files by copying their live data. This
+            // compaction step may leave files without live data, which can be freed without copying.
             Ok(false) | Err(Error::Full { .. }) => {}
             Err(fault) => return Err(fault),
         }
@@ -245,8 +245,8 @@ impl Store for DiskStore {
         let slice = self.blocks.compact(removal, max_bytes, keep)?;
         let next = slice.next;
         self.write_slice(&mut writer, slice)?;
-        // After the last slice, report the compaction as unfinished until the cleaner has brought the files within
-        // their size limit.
+        // After its last step, report the compaction as unfinished until enough space has been reclaimed to bring the
+        // block files within their size limit.
         let at_end = Removal { from: removal.end(), ..*removal };
         Ok(next.or_else(|| self.file_to_empty(&writer, Goal::for_removal(&at_end)).map(|_| at_end.from)))
     }

@@ -50,7 +50,8 @@ pub use InspectedRecord as Inspected;
 /// Writes always cover whole pages of this size. To write part of an uncached page, the OS would first have to read it
 /// from disk.
 const PAGE_BYTES: usize = 4096;
-/// Reservations leave 1/`MARGIN_DIVISOR` of a segment free, as a margin for records without entries.
+/// A segment's size divided by this number is left free when space is reserved for entries, as a margin for records
+/// without entries.
 const MARGIN_DIVISOR: u64 = 64;
 /// How long the WAL counts as full after it rejects an entry for lack of space. An earlier retry may well fail too.
 const SHORTAGE_DURATION: Duration = Duration::from_secs(30);
@@ -155,7 +156,7 @@ pub struct Wal {
     /// The end of the last record in the current segment. `flushed` is the end of the fsynced part.
     offset: usize,
     flushed: usize,
-    /// Bytes that were reserved since the last `append` or `release`.
+    /// Bytes reserved for entries that are about to be appended. `append` and `release` reset the count.
     reserved: usize,
     /// When and why the WAL last failed to get space for an entry.
     last_shortage: Option<(Instant, Shortage)>,
@@ -164,7 +165,8 @@ pub struct Wal {
     last_page: Vec<u8>,
     bytes_written: u64,
     failed: bool,
-    /// The end of the last segment as recovery found it, until `repair` has rewritten it.
+    /// The end of the last segment as recovery found it, which `repair` must rewrite before the WAL is modified. `None`
+    /// once that is done.
     pending_repair: Option<recovery::LogTail>,
 }
 
@@ -238,7 +240,7 @@ impl Wal {
         self.options.segment_bytes
     }
 
-    /// Checks whether the WAL has rejected an entry for lack of space within the last `SHORTAGE_DURATION`.
+    /// Checks whether the WAL has rejected an entry for lack of space within the last 30 seconds.
     pub fn is_full(&self) -> bool {
         self.last_shortage.is_some_and(|(at, shortage)| {
             shortage == Shortage::Full && self.clock.now() < at + SHORTAGE_DURATION
@@ -254,8 +256,8 @@ impl Wal {
         self.reserve_leaving_spares(bytes, 0)
     }
 
-    /// Reserves space for an entry of `bytes`, leaving `min_spares` spare segments unused. On a full disk, it removes
-    /// some retained segments and retries once.
+    /// Reserves space for an entry of `bytes`, leaving `min_spares` spare (preallocated) segments unused. On a full
+    /// disk, it removes some of the segments retained for lagging members, and retries once.
     fn reserve_leaving_spares(&mut self, bytes: usize, min_spares: usize) -> Result<(), Error> {
         self.ensure_writable()?;
         let mut reserved = self.try_reserve(bytes, min_spares);
@@ -299,8 +301,8 @@ impl Wal {
             let rolled = self.roll(size);
             self.fail_on(rolled)?;
         }
-        // Update the hard state only after `roll`, because a new segment must start with the hard state of the earlier
-        // records.
+        // Update the hard state only after any switch to a new segment, because a new segment must start with the hard
+        // state of the earlier records.
         self.hard_state = hard_state.unwrap_or(self.hard_state);
         let position = self.current().position(self.offset);
         let mut pages = std::mem::take(&mut self.last_page);
@@ -394,7 +396,8 @@ impl Wal {
         self.segments.back().expect("a log has at least one segment")
     }
 
-    /// Runs the pending repair, or fails if an earlier write has failed. Must be called before any change to the files.
+    /// Rewrites the end of the recovered WAL if that is still pending, or fails if an earlier write has failed. Must be
+    /// called before any change to the files.
     fn ensure_writable(&mut self) -> Result<(), Error> {
         if self.pending_repair.is_some() {
             return self.repair();
@@ -421,10 +424,12 @@ impl Wal {
         let has_space = next.offset + HEADER_BYTES <= self.current().bytes;
         self.start_segment(position.segment + 1, size)?;
         if has_space {
-            // This second marker lets recovery distinguish a lost next segment from one that a crash prevented from
-            // being created. No durability guarantee depends on it, so it is not fsynced.
+            // A close marker after the old segment's end marker confirms that the next segment exists. It lets recovery
+            // distinguish a lost next segment from one that a crash prevented from being created. No durability
+            // guarantee depends on it, so it is not fsynced.
             match self.disk.write(&name, next.offset as u64, &record::close_marker(next, position.offset)) {
-                // The WAL works without this marker, so do not remove spare segments to make space for it.
+                // The WAL works without the marker that confirms the next segment's creation, so do not remove spare
+                // segments to make space for it.
                 Err(Error::Full { .. }) => {}
                 written => written?,
             }
@@ -432,8 +437,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Turns a spare into segment `id`, with space for a record of `size` bytes. Its head record, with the owner and
-    /// hard state, is durable on return.
+    /// Turns a spare (preallocated) file into segment `id`, with space for a record of `size` bytes. Its first record,
+    /// with the member and cluster IDs and the hard state, is durable on return.
     fn start_segment(&mut self, id: u64, size: usize) -> Result<(), Error> {
         let needed = record::HEAD_BYTES + size + 2 * HEADER_BYTES;
         self.ensure_spares(needed, 1)?;

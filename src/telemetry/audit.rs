@@ -37,7 +37,8 @@ pub(crate) use ending::CallEnding;
 /// How long shutdown waits for the last audit log lines to be written.
 const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(5);
 const NORMAL: Origin = Origin { level: Level::INFO, module: module_path!(), line: 0 };
-/// The origin for `start`, `stop` and `gap` lines. At level ERROR, they can use the reserve of a full queue.
+/// The log level and source for the audit log's `start`, `stop` and `gap` lines. At level ERROR, they can use the
+/// capacity that a full output queue reserves for errors.
 const IMPORTANT: Origin = Origin { level: Level::ERROR, ..NORMAL };
 
 /// The queue of the audit log that this process opened most recently. Used for the metrics.
@@ -59,8 +60,8 @@ struct Inner {
     previous: Option<String>,
     /// Whether the member already had data before this run.
     has_history: bool,
-    /// The `applied` lines that a `call` line may still replace. Locked, because both the apply thread and the tasks
-    /// that serve writes use it.
+    /// The `applied` lines (the apply thread's reports of changes) that may still be replaced by the `call` line of the
+    /// client that made the change. Locked, because both the apply thread and the tasks that serve writes use it.
     unclaimed: Mutex<Unclaimed>,
     /// The rate limit for the lines of unauthenticated calls. Locked, because calls finish on several threads.
     refusals: Mutex<RefusalLimit>,
@@ -93,8 +94,8 @@ impl AuditLog {
         })))
     }
 
-    /// Writes the `start` line of a run. A `gap` line precedes it if the member has run before and the file does not
-    /// show a clean stop at `revision`.
+    /// Writes the `start` line of a server run. A `gap` line, which reports missing records, precedes it if the member
+    /// has run before and the file does not show a clean stop at `revision`.
     pub fn begin(&self, member: MemberId, revision: Revision) {
         let previous = self.0.previous.as_ref().map(|line| serde_json::from_str(line).unwrap_or(Value::Null));
         let gap = match previous {
@@ -112,7 +113,8 @@ impl AuditLog {
         self.write_event("start", &start);
     }
 
-    /// Writes a `gap` line for the revisions that this member skipped by installing a snapshot.
+    /// Writes a `gap` line, which reports missing records, for the revisions that this member skipped by installing a
+    /// snapshot.
     pub fn record_snapshot_gap(&self, from: Revision, to: Revision) {
         let reason = "this member has received a snapshot instead of the changes";
         self.write_event(
@@ -121,8 +123,8 @@ impl AuditLog {
         );
     }
 
-    /// Writes the `stop` line of a clean shutdown. Blocks until it is written, the output fails or `LAST_LINES_TIMEOUT`
-    /// passes.
+    /// Writes the `stop` line of a clean shutdown. Blocks until it is written, the output fails or a short timeout
+    /// (`LAST_LINES_TIMEOUT`) passes.
     pub fn finish(&self, revision: Revision) {
         self.0.unclaimed.lock().release_all(|line| self.write(line));
         self.report_skipped(self.0.refusals.lock().take());

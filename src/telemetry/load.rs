@@ -24,8 +24,8 @@ const COUNTED_PARTS: usize = 3;
 /// The number of leading key segments that a report shows by default.
 const SHOWN_PARTS: usize = 2;
 const MAX_PREFIX_BYTES: usize = 128;
-/// Each time a tally grows by this many rows, its new rows become coarser: shorter prefixes and, later, hosts instead
-/// of connections.
+/// Each time a table of traffic counts grows by this many rows, its new rows become coarser: shorter prefixes and,
+/// later, hosts instead of connections.
 const ROWS_PER_STEP: usize = 128;
 /// A connection with fewer calls than this in the last minute is reported as part of its host.
 const MIN_CALLS: i64 = 10;
@@ -47,7 +47,7 @@ struct Window {
 struct Tally {
     prefixes: BTreeMap<Box<[u8]>, Traffic>,
     /// The user and traffic of each client. An address with port 0 aggregates a host's connections. `None` aggregates
-    /// clients that have no address or did not get a row.
+    /// clients that have no address, or that arrived when the map was full.
     clients: BTreeMap<Option<SocketAddr>, (String, Traffic)>,
 }
 
@@ -72,8 +72,8 @@ impl LoadCounter {
         Self { local, window: self.window.clone() }
     }
 
-    /// Counts one call. Returns whether the client got a new row, in which case the caller should supply its user name
-    /// with `set_user`.
+    /// Counts one call. Returns whether the client got a new entry in the traffic counts, in which case the caller
+    /// should supply its user name with `set_user`.
     pub fn count(&self, key: &[u8], client: Option<SocketAddr>, traffic: &Traffic) -> bool {
         let mut local = self.local.lock();
         local.add_prefix(&key[..key.len().min(MAX_PREFIX_BYTES)], traffic, ROWS_PER_STEP);
@@ -129,7 +129,7 @@ impl Tally {
         add(self.prefixes.entry(prefix::first_parts(key, parts).into()).or_default(), traffic);
     }
 
-    /// Adds a client's traffic. Returns whether the client got a new row of its own.
+    /// Adds a client's traffic. Returns whether a new entry was created for this client alone.
     fn add_client(
         &mut self,
         client: Option<SocketAddr>,
@@ -156,7 +156,7 @@ impl Tally {
 
 impl RecentLoad {
     /// Returns the traffic of each child prefix of `parent`, busiest first. If `parent` is empty, keys are grouped by
-    /// their first `SHOWN_PARTS` segments.
+    /// their first two path segments (`SHOWN_PARTS`), as in `/registry/pods/`.
     pub fn prefixes(&self, parent: &[u8], is_visible: impl Fn(&[u8]) -> bool) -> Vec<PrefixLoad> {
         let mut totals = BTreeMap::new();
         for (counted, traffic) in &self.tally.prefixes {

@@ -37,8 +37,8 @@ use table::InternalMetrics;
 pub use table::MetricTable;
 pub use text::CONTENT_TYPE;
 
-/// The number of client versions that each thread counts separately. Together with `MAX_VERSION_BYTES`, this limit
-/// prevents clients from creating unbounded label values.
+/// The number of client versions that each thread counts separately. Together with the limit on a version's length,
+/// this prevents clients from creating unbounded label values.
 const MAX_CLIENT_VERSIONS: usize = 32;
 const MAX_VERSION_BYTES: usize = 64;
 

@@ -42,7 +42,8 @@ pub(crate) struct PhaseClock {
     /// When the current wait started.
     since: Instant,
     waited: [Duration; CallPhase::WAITS.len()],
-    /// The individual waits, recorded only while the vector has spare capacity. Only traced calls reserve any.
+    /// Each of the call's waits with its phase, recorded only while the vector has spare capacity. Only traced calls
+    /// reserve any.
     intervals: Vec<PhaseInterval>,
 }
 

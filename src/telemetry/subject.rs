@@ -23,7 +23,8 @@ const MAX_TEXT_BYTES: usize = 1 << 10;
 /// on additional lines.
 const MAX_KEYS: usize = 1000;
 const MAX_KEY_BYTES: usize = 256 << 10;
-/// The number of keys in the abbreviated form of a subject. Each is truncated to `BRIEF_KEY_BYTES`.
+/// The number of keys that are kept when a request's logged keys are abbreviated. Each is truncated to
+/// `BRIEF_KEY_BYTES` bytes.
 const BRIEF_KEYS: usize = 4;
 const BRIEF_KEY_BYTES: usize = 256;
 
@@ -34,9 +35,10 @@ pub(crate) struct CallSubject {
     key_bytes: usize,
     omitted_keys: usize,
     fields: Vec<(&'static str, Value)>,
-    /// Whether there is a put, or a deletion that may have removed keys.
+    /// Whether the call includes a put, or a deletion that may have removed keys.
     pub changes_keys: bool,
-    /// Whether the operations have been executed. If so, changed keys are never omitted.
+    /// Whether the call's operations have been executed. If so, the keys that they changed are all logged, regardless
+    /// of the limits on the number and size of keys.
     is_outcome: bool,
 }
 
@@ -112,12 +114,12 @@ impl CallSubject {
         Self { keys, omitted_keys, fields: self.fields.clone(), ..*self }
     }
 
-    /// Returns the abbreviated subject as JSON.
+    /// Returns the call's first few keys, each truncated, and its IDs and options as JSON.
     pub fn summary(&self) -> String {
         serde_json::to_string(&self.brief()).expect("all names are texts")
     }
 
-    /// Splits the subject into parts whose keys each fit in one log line. Returns at least one part.
+    /// Splits a call's logged keys into parts that each fit in one log line. Returns at least one part.
     pub fn into_parts(mut self) -> Vec<Self> {
         let (mut parts, mut bytes) = (Vec::new(), 0);
         for used in std::mem::take(&mut self.keys) {

@@ -22,13 +22,13 @@ use super::coverage::{Coverage, FAULTS};
 use super::seeds::{cases, seed, seeds};
 use simulation::{INCIDENTS, Simulation};
 
-/// The number of runs with random faults at scale 1, which CI uses.
+/// The number of runs with random faults at `DECKLOG_SCALE=1`, which CI uses.
 const CLUSTERS: u64 = 30;
 /// The initial cluster sizes, as (voters, learners). The seed selects one.
 const SIZES: [(u64, u64); 8] = [(3, 0), (5, 0), (1, 0), (3, 0), (2, 0), (5, 0), (1, 1), (3, 0)];
 /// With at least this many runs, even rare events occur often, so the tests require minimum counts for them.
 const MANY_CLUSTERS: u64 = 2000;
-/// Events that occur many times in `CLUSTERS` runs. The test fails if one of them never occurs.
+/// Events that occur many times in the default number of simulation runs. The test fails if one of them never occurs.
 const FREQUENT_EVENTS: &[&str] = &[
     "write",
     "read",

@@ -211,7 +211,7 @@ enum Error {
     Refused(usize),
 }
 
-/// A backup that has been listed and contains at least one timeline.
+/// A backup whose objects have been listed, and which contains at least one timeline (the history of one cluster).
 struct OpenBackup {
     archive: Archive,
     timelines: Vec<Timeline>,

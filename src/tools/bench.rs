@@ -207,8 +207,8 @@ fn parse<T: Parser>(name: &str, args: &[OsString]) -> Result<(T, AccessArguments
     })
 }
 
-/// Adds the flags of `AccessArguments` that `command` lacks. Some would otherwise be defined twice, because the public
-/// `BenchOptions` has its own copies.
+/// Adds the connection and login flags (`AccessArguments`) that `command` lacks. Adding all of them would define some
+/// twice, because the public `BenchOptions` has its own copies.
 fn with_access(command: Command) -> Command {
     let access = AccessArguments::augment_args(Command::new("access"))
         .mut_arg("endpoints", |flag| {
@@ -255,7 +255,7 @@ fn block_on<T>(future: impl Future<Output = Result<T, Box<dyn Error>>>) -> Resul
     result.map_err(|error| fail(&error.to_string()))
 }
 
-/// Prints the report and returns the exit code. A run in which no operation succeeded counts as failed.
+/// Prints the benchmark's results and returns the exit code. A run in which no operation succeeded counts as failed.
 fn print(text: &str, operations: u64) -> ExitCode {
     let printed = terminal::print(&format!("{text}\n"));
     if operations == 0 { ExitCode::FAILURE } else { printed }

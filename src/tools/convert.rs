@@ -82,8 +82,9 @@ pub(crate) fn import(args: Vec<OsString>) -> ExitCode {
 pub(crate) fn export(args: Vec<OsString>) -> ExitCode {
     let ExportOptions { directory, to } = Parser::parse_from(std::iter::once("export".into()).chain(args));
     let version = to.map(|minor| format!("{minor}.0"));
-    // After root ran `--take-over`, root owns Decklog's files, even if `member/` belongs to another user. So check the
-    // owner of the identity file. The export hands its files to the owner of `member/`.
+    // After root ran `--take-over`, root owns Decklog's files, even if etcd's `member/` directory belongs to another
+    // user. So find Decklog's user from the owner of Decklog's identity file. The export hands its files to the owner
+    // of `member/`.
     let identity = DataDirPaths::of(&directory.data_dir, None).identity();
     let owner = identity.metadata().ok().map(|metadata| metadata.uid());
     directory.run("etcd", owner, |conversion| convert::export(conversion, version.as_deref()))

@@ -298,7 +298,8 @@ impl Context {
     }
 }
 
-/// Logs the client in if it has a user name and password. A failure of this first login exits with `BAD_CONNECTION`.
+/// Logs the client in if it has a user name and password. If this first login fails, the exit code is 2, which is
+/// etcdctl's code for a failed connection.
 async fn logged_in(client: EtcdClient) -> CtlResult<EtcdClient> {
     if let ClientIdentity::User { .. } = client.settings().identity {
         let login = client.with_timeout(Some(client.settings().channel.dial_timeout));

@@ -19,8 +19,8 @@ const KEPT_VARIABLES: [&str; 4] =
 
 struct Distribution {
     name: &'static str,
-    /// The directory that identifies the distribution. Users other than root can see that it exists, but may be unable
-    /// to enter it.
+    /// The directory that identifies this Kubernetes distribution. Users other than root can see that it exists, but
+    /// may be unable to enter it.
     dir: &'static str,
     /// The paths for `--cacert`, `--cert` and `--key`, relative to `dir`.
     files: [&'static str; 3],
@@ -51,8 +51,8 @@ const DISTRIBUTIONS: [Distribution; 3] = [
     },
 ];
 
-/// Prints the failed command (`binary` and `args`) with the certificates of each distribution on this host, unless the
-/// command already used them.
+/// Prints the failed command (`binary` and `args`) with the etcd client certificates of each Kubernetes distribution on
+/// this host, unless the command already used them.
 pub(super) fn suggest(binary: &Path, args: &[OsString]) {
     let words = [binary.as_os_str()].into_iter().chain(args.iter().map(OsString::as_os_str));
     let Some(words) = words.map(|word| word.to_str()).collect::<Option<Vec<_>>>() else { return };

@@ -289,7 +289,8 @@ impl Report {
                     let size = value.iter().fold(0, |size: u32, byte| size << 8 | u32::from(*byte));
                     writeln!(self.text, "desired size: {size}")?;
                 }
-                // One-byte keys hold the downgrade state and the mixed-cluster state.
+                // One-byte keys hold the downgrade state, and the state that lets etcd and Decklog members share a
+                // cluster.
                 Table::Member if key.len() == 1 => {
                     writeln!(self.text, "{}: {}", key.escape_ascii(), value.escape_ascii())?;
                 }

@@ -32,7 +32,7 @@ const HIDDEN_V2_DATA: &str = "This check cannot detect v2 data while the v2 API 
 const NOT_COMPARED: &str =
     "The data was not compared, because hashing pauses writes on etcd. Add --hash to compare it.\n";
 const NO_VOTER: &str = "a standby does not list the members: add a voter to --endpoints";
-/// How long the members may take to apply a switch into or out of mixed mode.
+/// How long the members may take to apply a switch into or out of mixed mode, in which the cluster allows etcd members.
 const MODE_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -95,9 +95,9 @@ enum Error {
     NotApplied(String),
 }
 
-/// The result of a `decklog move` subcommand, which succeeds if there are no blockers.
+/// The result of a `decklog move` subcommand, which succeeds if it found no problem that blocks the migration.
 struct StepResult {
-    /// The output for the operator, which includes the blockers.
+    /// The output for the operator, which includes any problems that block the migration.
     text: String,
     blockers: Vec<String>,
 }
@@ -263,9 +263,9 @@ fn rollback_steps(migration: &MigrationState, version: &str) -> String {
     format!("{cause}, so etcd and Decklog cannot run in a mixed cluster: stop all members, then {STEPS}.\n")
 }
 
-/// Enters mixed mode with the etcd cluster version in `mixed`, or finalizes the migration if `mixed` is empty. The mode
-/// determines the format of raft entries, so this then waits until every member has applied all entries in the previous
-/// format.
+/// Enters mixed mode, which allows etcd members, with the etcd cluster version in `mixed`. If `mixed` is empty,
+/// finalizes the migration instead. The mode determines the format of raft entries, so this then waits until every
+/// member has applied all entries in the previous format.
 async fn set_mixed(client: &EtcdClient, migration: &mut MigrationState, mixed: &str) -> Result<(), Error> {
     let mut problems = migration.problems();
     let etcd = migration.responding().filter(|(_, state)| state.decklog.is_none());
@@ -288,8 +288,8 @@ async fn set_mixed(client: &EtcdClient, migration: &mut MigrationState, mixed: &
             }
             sleep(CHECK_INTERVAL).await;
         }
-        // Listing alarms goes through the raft log, so it completes after all entries that the member proposed in the
-        // previous format.
+        // Listing alarms goes through the raft log, so it completes after all entries that the member proposed before
+        // the mode switch changed their format.
         state.client.call(pb::AlarmRequest::default()).await?;
     }
     let mut last = 0;

@@ -92,8 +92,8 @@ enum Error {
 /// Runs `decklog rescue` with the arguments after its name.
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let options = Options::parse_from(std::iter::once("rescue".into()).chain(args));
-    // The storage engine panics on some kinds of corruption. Those panics are caught and become errors, and this hook
-    // does not print them.
+    // Abort on a panic, except in the storage engine, which panics on some kinds of corruption. Those panics are caught
+    // and become errors, and are not printed.
     process::abort_on_panic(|reason| {
         terminal::print_error(reason);
     });
@@ -127,8 +127,8 @@ impl Options {
         Ok(report)
     }
 
-    /// Refuses to write a snapshot that would have no keys, or that may have lost its authentication, unless the user
-    /// passed `--keep-unproven` or `--allow-no-auth` respectively.
+    /// Refuses to write a snapshot that would have no keys, or that may have lost its authentication. The first case is
+    /// overridden by `--keep-unproven`, which keeps possibly outdated keys, and the second by `--allow-no-auth`.
     fn check_consent(&self, report: &RescueReport) -> Result<(), Error> {
         let mut needs = Vec::new();
         if report.proven_keys == 0 && !report.unproven_keys.is_empty() && !self.keep_unproven {

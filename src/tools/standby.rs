@@ -1,5 +1,5 @@
-//! A standby's health, as the tools report it. Its lag and the result of its corruption checks are available only from
-//! its own metrics.
+//! The health of a standby (a permanent learner), as the tools report it. Its lag and the result of its corruption
+//! checks are available only from its own metrics.
 
 use super::scrape::Scrape;
 use crate::net::client::EtcdClient;
@@ -14,7 +14,8 @@ pub(super) struct StandbyHealth {
 }
 
 impl StandbyHealth {
-    /// Extracts the health from a member's metrics. Returns `None` if the member is not a standby.
+    /// Extracts a standby's health from its metrics. Returns `None` if the member is not a standby (a permanent
+    /// learner).
     pub fn from_metrics(metrics: &Scrape) -> Option<Self> {
         (metrics.sum("decklog_standby")? > 0.0).then_some(Self {
             lag_seconds: metrics.sum("decklog_standby_lag_seconds")?,
@@ -22,8 +23,8 @@ impl StandbyHealth {
         })
     }
 
-    /// Fetches a standby's health from `/metrics`. Returns `None` if the member is not a standby, or its client URL
-    /// does not serve metrics.
+    /// Fetches the health of a standby (a permanent learner) from `/metrics`. Returns `None` if the member is not a
+    /// standby, or its client URL does not serve metrics.
     pub async fn fetch(member: &EtcdClient) -> Option<Self> {
         let page = member.get("/metrics", MAX_METRICS_BYTES).await.ok()?;
         Self::from_metrics(&Scrape::parse(&String::from_utf8_lossy(page.body()))?)

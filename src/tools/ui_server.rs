@@ -139,7 +139,7 @@ impl ConsoleServer {
         loop {
             let permit = permits.clone().acquire_owned().await.expect("the semaphore is never closed");
             let Ok((socket, _)) = console.listener.accept().await else {
-                // The client has disconnected, or the process is out of file descriptors.
+                // `accept` failed because the client has disconnected, or the process is out of file descriptors.
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             };

@@ -12,7 +12,7 @@ const MAX_MAPPINGS: usize = 8192;
 
 static MAPPINGS: AtomicUsize = AtomicUsize::new(0);
 
-/// An anonymous, zero-filled memory mapping. It is counted in `MAPPINGS` until it is dropped.
+/// An anonymous, zero-filled memory mapping. It counts against the limit on mappings until it is dropped.
 pub struct Mapping(MmapMut);
 
 impl Mapping {

@@ -49,13 +49,14 @@ impl From<MessageTooLong> for Status {
 #[derive(Default)]
 pub struct OutgoingMessage {
     parts: VecDeque<Part>,
-    /// Encoded key-value pairs that will fill the next `Part::Gap`s. One buffer may span several gaps.
+    /// Encoded key-value pairs that will fill the next gaps that the message has left for them. One buffer may span
+    /// several gaps.
     pairs: VecDeque<Bytes>,
     /// Reads further key-value pairs once `pairs` is empty.
     reader: Option<PairReader>,
     /// The number of bytes still to be sent.
     remaining: usize,
-    /// The memory permit that covers the message's key-value pairs.
+    /// The reservation in the server's memory budget for the message's key-value pairs.
     permit: Option<Permit>,
 }
 
@@ -88,7 +89,8 @@ impl OutgoingMessage {
         content.framed()
     }
 
-    /// Checks whether more than `LONG_BYTES` remain to be sent.
+    /// Checks whether so much remains to be sent that encoding or freeing it in one step would block the thread's other
+    /// connections.
     pub fn is_long(&self) -> bool {
         self.remaining > LONG_BYTES
     }

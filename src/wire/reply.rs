@@ -24,7 +24,7 @@ impl Reply {
         Ok(Self::whole(message, message.encoded_len())?)
     }
 
-    /// Encodes a range response. A response above `LONG_BYTES` is streamed in chunks.
+    /// Encodes a range response. A response above 256 KiB (`LONG_BYTES`) is streamed in chunks.
     ///
     /// # Errors
     /// The message is too long for gRPC.
@@ -35,7 +35,7 @@ impl Reply {
         }
     }
 
-    /// Encodes a transaction response. A response above `LONG_BYTES` is streamed in chunks.
+    /// Encodes a transaction response. A response above 256 KiB (`LONG_BYTES`) is streamed in chunks.
     ///
     /// # Errors
     /// The message is too long for gRPC.

@@ -71,7 +71,7 @@ proptest! {
         let encoded = pair.encode_to_vec();
         let without = without_value(&encoded).concat();
         prop_assert_eq!(KeyValue::decode(without.as_slice()).expect("a pair"), KeyValue { value: Bytes::new(), ..pair });
-        // Even for damaged input, the two parts are a prefix and a suffix of the input.
+        // Even for damaged input, the bytes before and after the value field are a prefix and a suffix of the input.
         let damaged = damaged(encoded, at, change, cut);
         let [before, after] = without_value(&damaged);
         prop_assert!(damaged.starts_with(before) && damaged.ends_with(after));

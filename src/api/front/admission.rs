@@ -50,13 +50,14 @@ pub fn open_call(
 /// Holds the memory permits for a request until its call has a response.
 pub struct AdmittedRequest {
     _calls_permit: Permit,
-    /// The permit from the pool for large requests. `None` for a small request or a long-lived call.
+    /// The memory permit from the pool for large requests. `None` for a small request, and for a call that waits for
+    /// other clients, such as Lock.
     large: Option<WritePermit>,
 }
 
 impl AdmittedRequest {
-    /// Releases the permits immediately, because the call has completed. A plain drop releases the permit for a large
-    /// request only after a delay.
+    /// Releases the request's memory permits immediately, because its call has completed. A plain drop releases a large
+    /// request's permit only after a delay, because a cancelled write stays in the proposal queue.
     pub fn finish(self) {
         drop(self.large.map(WritePermit::finish));
     }

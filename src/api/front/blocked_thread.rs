@@ -17,8 +17,8 @@ use tokio::sync::Notify;
 use crate::base::ticks;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A parked thread counts as idle if it woke fewer times than this since the last check. The value exceeds the number
-/// of wake-ups that the checks themselves cause.
+/// A parked thread counts as idle if it woke fewer times than this since it was last checked for being blocked. The
+/// value exceeds the number of wake-ups that those checks themselves cause.
 const BUSY_WAKE_UPS: u64 = 16;
 
 type Disconnect = Box<dyn Fn() + Send>;
@@ -61,8 +61,8 @@ impl ThreadConnections {
     /// Disconnects all of a front-end thread's connections whenever that thread has been blocked for `request_timeout`.
     /// Must run on a different thread, and never returns.
     ///
-    /// Missed checks are counted instead of elapsed time, so that a pause of the whole process, which also pauses the
-    /// checks, is not mistaken for a blocked thread.
+    /// The function counts the periodic checks that the thread has missed instead of measuring elapsed time. A pause of
+    /// the whole process also pauses the checks, so it is not mistaken for a blocked thread.
     pub(crate) async fn disconnect_when_blocked(self: Arc<Self>, request_timeout: Duration) {
         let (mut ticks, mut previous) = (ticks::every(CHECK_INTERVAL), 0);
         loop {

@@ -34,7 +34,7 @@ struct MessageCounts {
     messages: u64,
     bytes: u64,
     largest: usize,
-    /// The highest compression flag among the counted messages. 0 means uncompressed.
+    /// The highest compression flag in the length prefixes of a body chunk's gRPC messages. 0 means uncompressed.
     compression_flag: u8,
 }
 
@@ -139,7 +139,7 @@ impl RequestBody {
         matches!(self.inner, RequestMessages::Compressed(_))
     }
 
-    /// Charges a stream's large request messages to `permit`.
+    /// Charges the memory for a stream's large request messages to `permit`.
     pub(super) fn charge_to(&mut self, permit: Permit) {
         self.buffer = Some(Box::new(permit));
     }
@@ -340,8 +340,8 @@ impl Body for ResponseBody {
                     let ended = cancellation.poll_deadline(context);
                     return ended.map(|status| close_with(inner, call, &status));
                 };
-                // The service may have noticed the cancellation first and closed the stream with success. Report the
-                // cancellation's error instead, so that the client retries.
+                // The service may have noticed first that the call was cancelled, for example by a shutdown, and closed
+                // the stream with success. Report the cancellation's error instead, so that the client retries.
                 if is_success(frame.as_ref())
                     && let Some(status) = cancellation.has_occurred()
                 {

@@ -66,7 +66,8 @@ const MAX_PENDING_CANCELLED_CALLS: usize = 16 << 10;
 const MAX_LATE_FRAMES: usize = 1 << 20;
 /// The minimum interval between keepalive pings, as in grpc-go.
 const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long writes in progress may take to finish after the member stops serving, before their connection is dropped.
+/// How long client writes in progress may take to finish after the member stops serving clients, before their
+/// connection is dropped.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Rate-limits warnings about failed peer TLS handshakes, per host and reason. A member with a bad certificate
@@ -75,8 +76,8 @@ static REJECTED_PEERS: RecentWarnings<(Option<IpAddr>, String)> = RecentWarnings
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Fires when the server wants to close a connection: at shutdown, when the member stops serving, or when another
-/// connection needs its slot.
+/// Fires when the server wants to close a connection: at shutdown, when the member stops serving clients, or when it is
+/// evicted to keep within the connection limit.
 struct CloseSignal<'a> {
     stop: EndSignal,
     slot: &'a ConnectionSlot,
@@ -173,8 +174,8 @@ pub async fn serve(
     }
 }
 
-/// Waits until the member stops serving, and then starts a graceful close of the connection. Returns after
-/// `DRAIN_TIMEOUT`, when the caller must drop the connection.
+/// Waits until the member stops serving clients, and then starts a graceful close of the connection. Returns after a
+/// grace period of `DRAIN_TIMEOUT`, when the caller must drop the connection.
 pub(super) async fn drain_when_not_serving(mut not_serving: EndSignal, slot: &ConnectionSlot) {
     poll_fn(|context| not_serving.poll(context)).await;
     slot.request_close();
@@ -230,7 +231,8 @@ async fn serve_http2<S: AsyncRead + AsyncWrite + Cork + Unpin>(
         .keep_alive_interval(sends_pings.then(|| keepalive_interval.max(MIN_KEEPALIVE_INTERVAL)))
         .keep_alive_timeout(keepalive_timeout);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
-    // The builder holds a clone of `Calls`, which would count as an open call.
+    // The builder holds a clone of the `Calls` executor, whose reference count is used to count the connection's open
+    // calls.
     drop(builder);
     let served = async {
         tokio::select! {
@@ -251,8 +253,9 @@ async fn serve_http2<S: AsyncRead + AsyncWrite + Cork + Unpin>(
     Ok(())
 }
 
-/// Builds the GOAWAY frame that explains to a stalled client why it is disconnected. hyper cannot send such a text. The
-/// last stream ID is the highest possible, because any of the client's calls may have run.
+/// Builds the GOAWAY frame that tells a client why it is disconnected: it has stalled while other requests waited for
+/// its memory. hyper cannot send such a text. The last stream ID is the highest possible, because any of the client's
+/// calls may have run.
 fn stalled_goaway_frame() -> Vec<u8> {
     const CAUSE: &[u8] =
         b"decklog: this connection stopped reading or sending while requests waited for its memory";

@@ -45,7 +45,7 @@ const MIN_CLIENT_IDLE: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub struct ConnectionLimits {
     clients: Arc<Group>,
-    /// Metrics connections have a separate limit, so that health probes work when clients use all their slots.
+    /// Metrics connections have a separate limit, so that health probes work even when clients have reached theirs.
     metrics: Arc<Group>,
     /// Peer connections have a separate limit, so that clients cannot prevent members from connecting.
     peers: Arc<Group>,
@@ -63,7 +63,8 @@ struct Group {
     next_id: AtomicU64,
 }
 
-/// What is known about a connection's protocol. Connections in an earlier variant are evicted first.
+/// What is known about a connection's protocol. The variants are in eviction order: connections in the first one are
+/// evicted first.
 enum Phase {
     /// The client has sent no complete request.
     NoRequest,
@@ -90,7 +91,8 @@ struct ConnectionState {
 #[derive(Clone, Default)]
 pub struct Calls(Arc<()>);
 
-/// The number of `Calls` clones that exist while no call is open: one in the slot, and one in hyper's connection.
+/// The number of clones of a connection's `Calls` executor while no call is open: one in its `ConnectionSlot`, and one
+/// in hyper's connection.
 const CLONES_WITHOUT_CALLS: usize = 2;
 
 /// One connection's share of the connection limit. Dropping it frees the slot.
@@ -135,8 +137,8 @@ impl ConnectionLimits {
         }
     }
 
-    /// Waits for a slot for an accepted connection. If none is free, evicts idle connections and logs a warning.
-    /// `last_warning` is the time of the previous warning, and limits their rate.
+    /// Waits until the connection limit has room for an accepted connection. If it has none, evicts idle connections
+    /// and logs a warning. `last_warning` is the time of the previous warning, and limits their rate.
     pub async fn take(&self, serves: ListenerServices, last_warning: &mut Option<Instant>) -> ConnectionSlot {
         let is_metrics = !serves.grpc && serves.http == HttpScope::Metrics;
         let is_peer = serves.peer && !serves.grpc;
@@ -189,7 +191,8 @@ impl Group {
         ConnectionSlot { group: self.clone(), id, state, _permit: permit }
     }
 
-    /// Signals one idle connection to close: the longest-idle one among those in the earliest `Phase`.
+    /// Signals one idle connection to close. Prefers connections that have sent no request, then HTTP/1, then HTTP/2,
+    /// and among those the one that has been idle longest.
     fn close_longest_idle(&self, now: u64) {
         let open = self.open.lock();
         let idle = open.values().filter(|state| state.is_idle(now, self.min_http2_idle));
@@ -217,7 +220,8 @@ impl ConnectionState {
 }
 
 impl ConnectionSlot {
-    /// Registers the connection's task, so that an eviction can wake it. The task must call this before using the slot.
+    /// Registers the connection's task, so that an eviction can wake it. The task must call this before its other uses
+    /// of the `ConnectionSlot`.
     pub async fn begin(&self) {
         std::future::poll_fn(|context| {
             self.state.task.register(context.waker());
@@ -226,7 +230,7 @@ impl ConnectionSlot {
         .await;
     }
 
-    /// Checks whether the connection has been signalled to close, for example because another one needs its slot. The
+    /// Checks whether the connection has been signalled to close, for example to make room for a new one. The
     /// connection's task calls this at the end of each poll, so it also records the time of the last activity.
     pub fn must_close(&self) -> bool {
         self.state.last_active.store(now(), Ordering::Relaxed);

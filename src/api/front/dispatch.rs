@@ -102,7 +102,7 @@ pub struct Dispatcher {
     /// The v2 API, or `None` without `--enable-v2`.
     pub(crate) v2: Option<Arc<V2Api>>,
     pub(crate) serves_ui: bool,
-    /// Restricts the allowed calls if this server is a temporary copy started by `decklog open`.
+    /// Restricts the allowed calls if this process was started by `decklog open` to serve a temporary copy of the data.
     pub(crate) copy: Option<CopyAccess>,
     pub peer_http: PeerEndpoints,
     pub(crate) reporter: Reporter,

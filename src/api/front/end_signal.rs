@@ -13,7 +13,7 @@ use tokio::sync::watch;
 /// Fires when a watched flag becomes true.
 pub struct EndSignal {
     flag: watch::Receiver<bool>,
-    /// Completes when the flag becomes true. `None` once it has completed.
+    /// Completes when the watched flag, such as the one for shutdown, becomes true. `None` once it has completed.
     event: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     waiting_task: Option<Arc<WaitingTask>>,
 }
@@ -82,8 +82,8 @@ mod tests {
         }
     }
 
-    /// The flag may be updated without firing the signal, for example if the leader is lost only briefly. The task that
-    /// polled last must still be woken.
+    /// The flag behind an `EndSignal` may be updated without firing the signal, for example if the leader is lost only
+    /// briefly. The task that polled last must still be woken when it does fire.
     #[test]
     fn the_last_task_to_poll_is_woken() {
         let (sender, receiver) = watch::channel(false);

@@ -90,7 +90,8 @@ impl Gateway {
                 let input = body.map_err(Into::into).boxed_unsync();
                 let response = self.call_service(method, (input, length), &parts).await;
                 response.unwrap_or_else(|status| match method.is_server_streaming() {
-                    // Use the same format as for an error that occurs later in the stream.
+                    // Format a streaming call's initial error in the same way as an error that occurs later in its
+                    // stream.
                     true => error_response_with(&status, &stream_error(&status)),
                     false => error_response(&status),
                 })
@@ -102,9 +103,9 @@ impl Gateway {
         self.max_message_bytes.saturating_mul(JSON_BYTES_PER_BYTE)
     }
 
-    /// Makes the gRPC call, and cancels one of the `WAITING_METHODS` if its HTTP/1 client disconnects. Over HTTP/2,
-    /// hyper cancels the call itself.
-    /// `input` is the request body, and the length for which to acquire memory.
+    /// Makes the gRPC call. A call that may wait indefinitely, such as Lock or Watch, is cancelled if its HTTP/1 client
+    /// disconnects. Over HTTP/2, hyper cancels the call itself. `input` is the request body, and the length for which
+    /// to acquire memory.
     async fn call_service(
         &self,
         method: &MethodDescriptor,
@@ -132,7 +133,7 @@ impl Gateway {
             let mut requests = requests(input);
             RequestSource::Stream(stream::poll_fn(move |context| requests.poll_next(context)).boxed())
         } else {
-            // These permits cover only the JSON conversion. The gRPC call acquires memory for the converted message
+            // Acquire memory only for the conversion from JSON. The gRPC call acquires memory for the converted message
             // itself.
             let _permits = admit_body(account, length).await?;
             let mut requests = requests(account.track_request_body(input).boxed_unsync());
@@ -179,7 +180,8 @@ fn ok_response(body: ResponseBody) -> Response<ResponseBody> {
     response
 }
 
-/// Returns the HTTP/1 connection to monitor for a disconnect, if the method is one of the `WAITING_METHODS`.
+/// Returns the HTTP/1 connection to monitor for a disconnect, if the method may wait indefinitely, as Lock and Watch
+/// do.
 fn client_to_monitor<'a>(method: &MethodDescriptor, head: &'a Parts) -> Option<&'a ClientInput> {
     head.extensions.get().filter(|_| WAITING_METHODS.contains(&method.name()))
 }

@@ -54,8 +54,9 @@ macro_rules! by_service {
     };
 }
 
-/// Creates a unary handler for a write whose permissions `apply` does not check. Once the whole request has arrived,
-/// the access rule is checked again after a read barrier, because a lagging member may still accept a revoked token.
+/// Creates a unary handler for a write whose permissions are not checked when its raft entry is applied. Once the whole
+/// request has arrived, the method's access rule is checked again after a read barrier, because a lagging member may
+/// still accept a revoked token.
 macro_rules! confirmed {
     ($rule:ident, $service:ident.$method:ident) => {
         |services, message| {

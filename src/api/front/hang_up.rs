@@ -12,7 +12,8 @@ use bytes::{Buf, BytesMut};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// The maximum number of bytes to read ahead. A disconnect that follows more unread bytes is not detected.
+/// The maximum number of bytes to read ahead from an HTTP/1 connection while checking for a disconnect. A disconnect
+/// that follows more unread bytes is not detected.
 const MAX_AHEAD_BYTES: usize = 64 << 10;
 
 /// The read half of an HTTP/1 connection. hyper reads from one clone, and each request has a clone in its extensions to

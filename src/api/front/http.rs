@@ -200,7 +200,7 @@ impl HttpEndpoints {
         let checks_disk = checks == READY_CHECKS && !excluded.contains(&"disk");
         let (disk, mut failed) = checks_disk.then(|| self.disk_check()).flatten().unwrap_or_default();
         if failed {
-            // Skip the other checks, which could block on the faulty disk.
+            // The disk check has failed, so skip the other readiness checks, which could block on the faulty disk.
             return failed_checks(kind, &disk);
         }
         let mut lines = disk.clone();
@@ -229,8 +229,8 @@ impl HttpEndpoints {
     /// Returns the `/readyz` line for a disk fault, and whether the fault makes the member not ready. etcd has no such
     /// check.
     ///
-    /// A degraded member that is still the leader has found no better member to transfer leadership to. It stays ready,
-    /// so that clients can still read and delete.
+    /// A member that is still the leader despite a disk fault has found no better member to transfer leadership to. It
+    /// stays ready, so that clients can still read and delete.
     fn disk_check(&self) -> Option<(String, bool)> {
         let fault = self.consensus.progress().disk_fault()?;
         Some(match fault.stops_writes() && !self.consensus.status().is_leader {
@@ -244,8 +244,8 @@ impl HttpEndpoints {
             Check::DataCorruption if self.alarms.is_active(AlarmType::Corrupt) => {
                 Err("alarm activated: CORRUPT".to_owned())
             }
-            // A diverged standby fails only the readiness checks. Its liveness check passes, because a restart would
-            // not repair the data.
+            // A standby (a permanent learner) whose data differs from the voters' fails only the readiness checks. Its
+            // liveness check passes, because a restart would not repair the data.
             Check::DataCorruption | Check::LinearizableRead
                 if self.consensus.progress().standby.has_diverged() =>
             {

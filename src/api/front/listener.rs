@@ -19,8 +19,8 @@ use crate::net::{self, DetachedSocket, Tls};
 /// The maximum number of accepted connections that wait in one worker's queue.
 const MAX_QUEUED_CONNECTIONS: usize = 1024;
 const TICK: Duration = Duration::from_millis(500);
-/// A worker counts as idle, and stops its periodic timer, after this many ticks without a new connection or a check by
-/// `blocked_thread`.
+/// A worker thread counts as idle, and stops its periodic timer, after this many ticks in which it got no new
+/// connection and was not probed for being blocked.
 const IDLE_TICKS: u32 = 3;
 /// The first pause after an `accept` error, such as too many open files. The pause doubles with each consecutive error.
 const FIRST_BACK_OFF: Duration = Duration::from_millis(10);
@@ -88,8 +88,8 @@ pub async fn accept(
             let slot = connection_limits.take(serves, &mut last_warning).await;
             let security = security.clone();
             match workers.serving_state.not_serving() {
-                // While the member is not serving, respond on the accepting thread, because a stalled disk may be
-                // blocking the workers.
+                // While the member is not serving clients, respond on the accepting thread, because a stalled disk may
+                // be blocking the worker threads.
                 Some(not_serving) => drop(tokio::spawn(async move {
                     not_serving.serve(socket, security, serves).await;
                     drop(slot);
@@ -188,6 +188,7 @@ pub async fn serve(
         });
     }
     drop(open);
-    // `recv` returns once the last connection has dropped its clone of the sender.
+    // Wait until all of this worker's connections have closed. Each holds a clone of the channel's sender, and `recv`
+    // returns once the last clone is dropped.
     all_closed.recv().await;
 }

@@ -36,7 +36,8 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// The reason why a member is not serving clients, with the data needed to respond to probes.
 #[derive(Clone)]
 pub(crate) enum NotServing {
-    /// The member is starting. Without a `StartStatus`, probes only report that it is still opening its data.
+    /// The member is starting. If no startup status is given, responses to health probes only report that it is still
+    /// opening its data.
     Starting(Metrics, Option<StartStatus>),
     Unhealthy(Arc<HttpEndpoints>),
     Removed(Arc<HttpEndpoints>),
@@ -94,7 +95,8 @@ impl NotServing {
         }
     }
 
-    /// Returns the name of the `/readyz` check to report as failed, and the reason.
+    /// Returns the name of the `/readyz` check to report as failed, and the reason why the member is not serving
+    /// clients.
     fn failed_check(&self) -> (&'static str, String) {
         if let Self::Starting(_, Some(status)) = self
             && let Some(fault) = status.standby_faults().into_iter().next()

@@ -19,7 +19,8 @@ use crate::state::members::Members;
 use crate::wire::etcdserverpb::Member;
 pub(super) use hashes::{hash_kv, is_hash_request};
 
-/// How long a standby may take to catch up with the leader before it rejects a request for `/members`.
+/// How long a standby (a permanent learner) may take to catch up with the leader before it rejects a request for
+/// `/members`.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves `/members` and `/version` on the peer URLs. Cheap to clone.
@@ -45,8 +46,9 @@ impl PeerEndpoints {
         Some(if path == "/version" { self.version() } else { self.list() })
     }
 
-    /// Serves `/version`. In a mixed cluster, reports the oldest etcd patch version that Decklog can run with, because
-    /// an etcd leader warns every 4 s about each member whose patch version is higher than its own.
+    /// Serves `/version`. In a cluster of both etcd and Decklog members, reports the oldest etcd patch version that
+    /// Decklog can run with, because an etcd leader warns every 4 s about each member whose patch version is higher
+    /// than its own.
     fn version(&self) -> HttpResponse {
         let members = self.members.now();
         let oldest = members.mixed().and_then(oldest_mixing_etcd);
@@ -62,8 +64,8 @@ impl PeerEndpoints {
     }
 }
 
-/// Returns an error response for `/members` if this member is a standby that is not up to date. A joining etcd member
-/// uses the first member list that it receives, but tries the next peer after an error.
+/// Returns an error response for `/members` if this member is a standby (a permanent learner) that is not up to date. A
+/// joining etcd member uses the first member list that it receives, but tries the next peer after an error.
 pub(super) async fn refuse_stale_list<B>(request: &Request<B>, consensus: &Handle) -> Option<HttpResponse> {
     let progress = consensus.progress();
     if !progress.is_standby() || request.method() != Method::GET || path(request).ok()? != "/members" {
@@ -87,8 +89,8 @@ fn json_response(cluster: ClusterId, body: &str) -> HttpResponse {
     response
 }
 
-/// Converts a member to etcd's JSON form. Empty fields are omitted, except for a standby's `clientURLs`, because
-/// Patroni requires that field.
+/// Converts a member to etcd's JSON form. Empty fields are omitted, except for the `clientURLs` of a standby (a
+/// permanent learner), because Patroni requires that field.
 fn to_json(member: Member) -> Value {
     let mut fields = Map::new();
     fields.insert("id".to_owned(), json!(member.id));

@@ -1,5 +1,6 @@
-//! Accepts connections during startup, and lets `not_serving` respond to them. This runs on its own thread, because
-//! opening the data blocks the main thread. etcd does not respond at all during that time.
+//! Accepts connections during startup, and passes them to the `not_serving` module, which responds to health probes.
+//! This runs on its own thread, because opening the data blocks the main thread. etcd does not respond at all during
+//! that time.
 
 use std::io;
 use std::sync::Arc;

@@ -7,8 +7,8 @@ use crate::wire::etcdserverpb::RequestOp;
 
 /// The memory charged per decoded operation, doubled to allow for a vector's spare capacity. A compare needs less.
 const ELEMENT_BYTES: usize = 2 * size_of::<RequestOp>();
-/// Protobuf field numbers. A `TxnRequest` has its three lists in `COMPARE..=FAILURE`, and a `RequestOp` has its nested
-/// transaction in `NESTED_TXN`.
+/// Protobuf field numbers. A `TxnRequest` has its compares, success operations and failure operations in fields 1 to 3,
+/// and a `RequestOp` has its nested transaction in field 4.
 const COMPARE: u32 = 1;
 const FAILURE: u32 = 3;
 const NESTED_TXN: u32 = 4;

@@ -93,7 +93,8 @@ where
     let end = loop {
         match end_of_message(&framed) {
             Some(end) if end <= framed.len() => break end,
-            // Box the future, because this case is rare: most messages arrive in one frame.
+            // The message spans several frames. Box the future that collects them, because most messages arrive in one
+            // frame.
             end => framed = Box::pin(add_frames(framed, end, body)).await?,
         }
     };
@@ -113,7 +114,7 @@ where
     framed.reserve(end.map_or(0, |end| end - framed.len()));
     loop {
         let Some(more) = next(body).await? else {
-            // The error texts match tonic's.
+            // The error texts for a missing or truncated message match tonic's.
             let is_missing = framed.is_empty();
             let text =
                 if is_missing { "Missing request message." } else { "Unexpected EOF decoding stream." };

@@ -35,7 +35,7 @@ impl ChargedBody {
             matches!(path.rsplit('/').next(), Some("Watch" | "watch" | "Observe" | "observe"));
         let (account, is_v2) = (account.clone(), path.starts_with("/v2/"));
         move |inner| {
-            // In the v2 API, only a wait has a stream as its body.
+            // In the v2 API, only a `wait=true` request has a stream as its response body.
             let has_events = if is_v2 { matches!(inner, ResponseBody::Stream(_)) } else { is_event_call };
             Self { inner, account, has_events, rest: Bytes::new() }
         }

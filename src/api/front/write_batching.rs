@@ -26,9 +26,9 @@ use crate::net::Stream;
 const MAX_BUFFERED_BYTES: usize = 64 << 10;
 /// The buffer capacity that an idle connection may retain.
 const MAX_KEPT_BYTES: usize = 8 << 10;
-/// A write of at least this size bypasses the buffer, after the buffered bytes have been written. The first such frame
-/// in a poll is still copied, because most messages end soon after it, and three more system calls would cost more than
-/// the copy.
+/// A write of at least this size bypasses the write buffer, after the buffered bytes have been written. The first such
+/// write in a poll of the connection is still copied into the buffer, because most messages end soon after it, and
+/// three more system calls would cost more than the copy.
 const LARGE_WRITE_BYTES: usize = 16 << 10;
 /// The connection's task yields after writing this many bytes in one poll, which takes about 0.1 ms. A lower limit does
 /// not reduce the latency of other connections.
@@ -39,7 +39,8 @@ const MAX_READ_BYTES: usize = 32 << 10;
 /// response to memory.
 const MAX_BLOCKED_READ_BYTES: usize = 1 << 20;
 /// A connection that writes this many bytes without a break would occupy its thread's core for many milliseconds. From
-/// then on, the thread sleeps briefly after each `WORK_BETWEEN_SLEEPS`, which is about one poll of the connection.
+/// then on, the thread sleeps briefly after every 200 µs of work (`WORK_BETWEEN_SLEEPS`), which is about one poll of
+/// the connection.
 const LONG_BURST_BYTES: usize = 4 << 20;
 const WORK_BETWEEN_SLEEPS: Duration = Duration::from_micros(200);
 
@@ -71,7 +72,8 @@ struct WriteBatch<S> {
     burst_bytes: usize,
     /// Whether a write returned `Pending` in the current poll of the connection.
     has_more: bool,
-    /// Whether the current poll has reached `MAX_POLL_BYTES`. The task must then wake itself to continue writing.
+    /// Whether the connection has written the maximum number of bytes for one poll. Its task must then wake itself to
+    /// continue writing.
     hit_write_limit: bool,
     is_corked: bool,
     /// The number of bytes read in the current poll of the connection.

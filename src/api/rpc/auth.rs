@@ -176,8 +176,8 @@ impl Auth for AuthService {
             self.check_password(&users, &name, &password, &client(&extensions)).await?;
             let identity = Identity { user: name.clone(), revision: users.revision() };
             let token = self.guard.begin_session(&identity).await;
-            // Return the token only if the auth revision is unchanged. If it has changed, the password may have been
-            // replaced during the check, so verify it again.
+            // Return the token only if the auth revision has not changed since the password was verified. Otherwise,
+            // the password may have been replaced in the meantime, so verify it again.
             if self.guard.auth.now().revision() == identity.revision {
                 return Ok(Response::new(pb::AuthenticateResponse {
                     header: Some(self.headers.now()),

@@ -151,9 +151,9 @@ impl Guard {
         Box::pin(self.check_with_retry(extensions, check)).await.map(drop)
     }
 
-    /// Checks an access rule after a read barrier, so that every acknowledged change of users and roles is visible.
-    /// Without the barrier, a lagging member would still accept revoked tokens. A write needs this check unless `apply`
-    /// verifies the auth revision of its user.
+    /// Checks an RPC's access rule after a read barrier, so that every acknowledged change of users and roles is
+    /// visible. Without the barrier, a lagging member would still accept revoked tokens. A write needs this check
+    /// unless its user's auth revision is verified when its raft entry is applied.
     pub(crate) async fn check_linearizable(&self, rule: Rule, extensions: &Extensions) -> Result<(), Status> {
         if !self.auth.is_enabled() {
             return Ok(());
@@ -182,8 +182,8 @@ impl Guard {
         Ok(identity)
     }
 
-    /// Checks the caller's permissions for `kind`, and returns a command for the raft log that carries the caller's
-    /// identity.
+    /// Checks the caller's permissions for the operation `kind`, and returns a command for the raft log that carries
+    /// the caller's identity.
     ///
     /// # Errors
     /// The status for the client.

@@ -52,14 +52,14 @@ impl KvService {
         if is_refused { Err(ClientError::NotSupportedForLearner.into()) } else { Ok(()) }
     }
 
-    /// Returns whether the storage quota is checked before anything else, as in etcd. If prefix quotas are configured,
-    /// `check_all_quotas` checks it later instead.
+    /// Returns whether a write is checked against the storage quota before any other check, as in etcd. If quotas for
+    /// key prefixes are configured, the storage quota is checked after those instead.
     fn checks_store_quota_first(&self) -> bool {
         self.reader.prefix_quotas().is_none()
     }
 
-    /// Waits until a read may proceed: a linearizable read waits for the read index. Any read fails on a standby whose
-    /// data has diverged.
+    /// Waits until a read may proceed: a linearizable read waits for the read index. Any read fails on a standby (a
+    /// permanent learner) whose data differs from the voters'.
     pub(super) async fn barrier(&self, serializable: bool) -> Result<(), Status> {
         if self.consensus.progress().standby.has_diverged() {
             return Err(standby_diverged());
@@ -72,7 +72,7 @@ impl KvService {
     }
 
     /// Checks permissions and prefix quotas, waits for memory, and proposes a write. The returned permit accounts for
-    /// the memory of the outcome.
+    /// the memory that the write's result occupies.
     async fn propose(&self, extensions: &Extensions, kind: Kind) -> Result<(Outcome, Permit), Status> {
         let command = self.guard.command(extensions, kind).await?;
         if let Some(kind) = &command.kind {
@@ -204,8 +204,8 @@ impl KvService {
                     return Ok(Reply::txn(response)?);
                 }
                 // The write has already been applied, so the response must not be rejected for its size, even if it
-                // holds the previous values of a huge deletion. The permit is therefore capped at the connection's
-                // share.
+                // holds the previous values of a huge deletion. So request no more than the connection's share of the
+                // memory budget for responses.
                 let permit =
                     account.take(Lane::Responses, bytes.min(account.share_bytes(Lane::Responses))).await?;
                 Ok(reads::with_permit(Reply::txn(response)?, permit))
@@ -213,8 +213,8 @@ impl KvService {
             Outcome::TxnWithUnreadRanges(unread) => {
                 let (mut response, ranges) = *unread;
                 self.headers.fill(&mut response.header);
-                // Shrink the write permit, so that waiting for the response's memory does not delay this connection's
-                // small writes.
+                // Release the memory that was reserved for the write and is no longer needed, so that waiting for the
+                // response's memory does not delay this connection's small writes.
                 write_permit.try_resize(response.encoded_len());
                 let cost = (self.reader.snapshot(), ranges.cost());
                 let read = move |_: &Reader, _: Snapshot, may_load: MayLoad<'_>| {

@@ -98,8 +98,8 @@ impl LeaderClient {
         Ok(self.renew_all(&[id]).await?[0])
     }
 
-    /// Renews up to `MAX_RENEWALS` leases in one request to the leader. Returns their TTLs in seconds, with 0 for an
-    /// unknown lease.
+    /// Renews a batch of leases, at most `MAX_RENEWALS`, in one request to the leader. Returns their TTLs in seconds,
+    /// with 0 for an unknown lease.
     pub(crate) async fn renew_all(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Status> {
         self.call_with_retries(|leader| async move {
             match leader {
@@ -130,8 +130,8 @@ impl LeaderClient {
     /// The status for the client. After a connection error, the change may have been applied anyway.
     pub async fn change(&self, change: MemberChange) -> Result<Vec<pb::Member>, Status> {
         if self.leader().is_none() {
-            // There is no leader. If the quorum check already fails on this member's view of the cluster, reject the
-            // change now, so that the client does not wait for the timeout.
+            // There is no leader. If this member's own view of the cluster already shows that the membership change
+            // fails the quorum check, reject it now, so that the client does not wait for the timeout.
             self.own.check_quorum(&change)?;
         }
         let is_promotion = matches!(change.kind, Some(Change::Promote(_)));
@@ -157,7 +157,7 @@ impl LeaderClient {
     /// Promotes a learner to a voter through the leader.
     ///
     /// # Errors
-    /// The reason for the refusal, or the connection error.
+    /// The reason why the promotion was refused, or the connection error.
     pub async fn promote(&self, member: MemberId) -> Result<(), String> {
         let change = MemberChange { kind: Some(Change::Promote(member.0)), ..MemberChange::default() };
         self.change(change).await.map(drop).map_err(|status| status.message().to_owned())

@@ -144,7 +144,8 @@ impl Lease for LeaseService {
         drop(permit.finish());
         let mut response = granted.map_err(|error| Status::from(ClientError::from(error)))?;
         let status = self.consensus.status();
-        // On the leader, start the lease's TTL now instead of at the next run of the expiry job.
+        // On the leader, start the new lease's TTL now instead of at the next run of the background job that expires
+        // leases.
         if status.is_leader && self.leader.own.lead(status.term) {
             self.leader.own.restart_lease(LeaseId(response.id)).await.map_err(ClientError::from)?;
         }
@@ -201,13 +202,13 @@ impl Lease for LeaseService {
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
         let (_, extensions, pb::LeaseTimeToLiveRequest { id, keys }) = request.into_parts();
-        // The size of the response is not known yet, so reserve an estimate. The real size is charged when the response
-        // is sent, which makes later calls wait.
+        // The size of the response is not known yet, so reserve an estimated amount of memory. The real size is charged
+        // to the memory budget when the response is sent, which makes later calls wait.
         let _permit =
             Account::of(&extensions).take(Lane::Responses, if keys { ASSUMED_KEYS_BYTES } else { 0 }).await?;
         let mut response = self.leader.time_left(LeaseId(id), keys).await?;
-        // Check permissions against the keys that the leader returned, because this member may not have applied all of
-        // them yet.
+        // Check permissions against the lease's attached keys as the leader returned them, because this member may not
+        // have applied all of them yet.
         self.guard.check_lease_keys(&extensions, &response.keys).await?;
         response.header = Some(self.headers.now());
         Ok(Response::new(response))

@@ -50,7 +50,8 @@ impl Move for ClusterService {
     }
 }
 
-/// Rejects an operation while the cluster is mixed. `what` describes the operation in the error message.
+/// Rejects an operation while the cluster is mixed, which means that its members may run either etcd or Decklog. `what`
+/// describes the operation in the error message.
 ///
 /// # Errors
 /// If the cluster is mixed.
@@ -62,8 +63,8 @@ pub(super) fn refuse_while_mixed(consensus: &Handle, what: &str) -> Result<(), S
     Err(Status::failed_precondition(text))
 }
 
-/// Returns whether a range with `keys_only` must include the lease of each key. etcd before 3.7 includes it, and all
-/// members of a mixed cluster should respond alike.
+/// Returns whether a range with `keys_only` must include the lease of each key. etcd before 3.7 includes it, and in a
+/// cluster of both etcd and Decklog members, all should respond alike.
 pub(super) fn keys_only_includes_leases(consensus: &Handle) -> bool {
     keys_only_has_leases(consensus.progress().mixed().as_deref())
 }
@@ -72,7 +73,7 @@ pub(super) fn keys_only_includes_leases(consensus: &Handle) -> bool {
 /// and it can only update the first of a role's permissions that have the same start key.
 ///
 /// # Errors
-/// If the cluster is mixed and the grant is one of those two kinds.
+/// If the cluster may have etcd members and the grant is one of those two kinds.
 pub(super) async fn check_grant(
     consensus: &Handle,
     auth: &Auth,
@@ -96,10 +97,11 @@ pub(super) async fn check_grant(
     }
 }
 
-/// Rejects the two kinds of write transaction that crash etcd members or make their data diverge.
+/// Rejects write transactions that crash etcd members or make their data diverge: those that read at a given revision,
+/// and those that put a key after deleting it with a range that has no upper bound.
 ///
 /// # Errors
-/// If the cluster is mixed and `harmful_shape` finds such an operation in either branch.
+/// If the cluster may have etcd members and either branch has such an operation.
 pub(super) fn check_txn(consensus: &Handle, txn: &pb::TxnRequest) -> Result<(), Status> {
     for branch in [&txn.success, &txn.failure] {
         if let Some(shape) = harmful_shape(branch, &mut None) {

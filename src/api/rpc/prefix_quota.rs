@@ -17,11 +17,11 @@ use crate::wire::KeyValue;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::request_op::Request as Operation;
 
-/// A write may always grow an existing value by this many bytes, because Kubernetes adds fields to an object before it
-/// can delete it.
+/// A write may grow an existing value by this many bytes even if its prefix quota is full, because Kubernetes adds
+/// fields to an object before it can delete it.
 const FREE_GROWTH_BYTES: usize = 1 << 10;
-/// A small key that some v2 API deletions also write. Quota checks treat it as already existing, so that those
-/// deletions succeed at a full quota.
+/// A small key in which some v2 API deletions record their v2 action for watchers. Quota checks treat it as already
+/// existing, so that those deletions succeed at a full quota.
 pub(crate) const V2_DELETION_MARKER: &str = "/v2/deletion";
 /// The maximum length of a prefix in errors and warnings. Clients choose the names of child prefixes, and an error must
 /// fit in the response headers.
@@ -46,8 +46,8 @@ impl KvService {
         };
         let check = || exceeded_quota(&self.reader.snapshot(), quotas, kind);
         if check().is_some() {
-            // Catch up and check again before rejecting. A lagging member may not have seen yet that the key exists, or
-            // that a deletion has freed space.
+            // Catch up with the leader and check the prefix quotas again before rejecting the write. A lagging member
+            // may not have seen yet that the key exists, or that a deletion has freed space.
             self.barrier(false).await?;
             if let Some((prefix, quota)) = check() {
                 self.metrics.internal().prefix_quota_refusals.inc();

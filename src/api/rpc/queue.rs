@@ -61,14 +61,15 @@ pub struct Ticket {
     /// Create revision of the key.
     pub create_revision: i64,
     pub header: Option<pb::ResponseHeader>,
-    /// The key's mod revision when this call last wrote or read it.
+    /// The mod revision of the client's key in the lock or election queue, when this call last wrote or read it.
     mod_revision: i64,
-    /// If set, dropping the ticket does not delete the key.
+    /// If set, the client's key stays in the lock or election queue when this value is dropped.
     is_kept: bool,
 }
 
 impl Ticket {
-    /// Hands the key over to the client, which later deletes it or lets its lease expire.
+    /// Keeps the key in the lock or election queue after the call ends. The client later deletes it or lets its lease
+    /// expire.
     pub fn keep(mut self) -> Bytes {
         self.is_kept = true;
         self.key.clone()
@@ -77,7 +78,8 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        // During shutdown there may be no runtime. The key then remains until its lease expires.
+        // During shutdown there may be no tokio runtime on which to delete the queue key. The key then remains until
+        // its lease expires.
         if !self.is_kept
             && let Ok(runtime) = Handle::try_current()
         {
@@ -94,8 +96,8 @@ fn expired() -> Status {
     Status::unknown("the session has expired")
 }
 
-/// Runs a write in its own task, because the write takes effect even if its call is cancelled. In that case the task
-/// drops the resulting ticket, which cleans up the key.
+/// Runs the write of a queue key in its own task, because the write takes effect even if its call is cancelled. In that
+/// case the task drops the resulting `Ticket`, which cleans up the key.
 async fn run_uncancellable(
     write: impl Future<Output = Result<Option<Ticket>, Status>> + Send + 'static,
 ) -> Result<Option<Ticket>, Status> {
@@ -122,7 +124,8 @@ fn has_create_revision(key: &Bytes, create_revision: i64) -> pb::Compare {
 }
 
 impl WaitQueues {
-    /// Splits a request into its message and a copy of the queues that acts on behalf of the request's caller.
+    /// Splits a request into its message and a copy of this lock and election handle that acts on behalf of the
+    /// request's caller.
     pub fn for_request<M>(&self, request: Request<M>) -> (Self, M) {
         let (_, extensions, message) = request.into_parts();
         (Self { extensions, ..self.clone() }, message)
@@ -150,12 +153,12 @@ impl WaitQueues {
         let lease = self.lease_or_grant(lease).await?;
         let key: Bytes = [name, b"/", format!("{lease:x}").as_bytes()].concat().into();
         let put = pb::PutRequest { key, value, lease, ..pb::PutRequest::default() };
-        // Retry if another call with the same lease changes the key between the steps below.
+        // Retry if another call with the same lease changes the queue key while this call reads it or takes it over.
         loop {
             let mut ticket = run_uncancellable(self.clone().create_or_find(put.clone())).await?;
-            // Taking over an existing key is a separate task, so that a call that was cancelled during a stalled first
-            // step never starts it. The write would change the key's mod revision, and another call that is still
-            // waiting could then no longer delete the key when it is cancelled.
+            // Taking over an existing queue key is a separate task, so that a call that was cancelled while its attempt
+            // to create the key stalled never starts it. The takeover would change the key's mod revision, and another
+            // call that is still waiting could then no longer delete the key when it is cancelled.
             if let Some(found) = ticket.take_if(|ticket| ticket.is_kept) {
                 ticket = run_uncancellable(self.clone().take_over(name.to_vec(), found, put.clone())).await?;
             }
@@ -208,10 +211,10 @@ impl WaitQueues {
         self.find(pb::RangeRequest { max_create_revision, ..by_age(name, SortOrder::Descend) }).await
     }
 
-    /// Waits until no older key is in the queue.
+    /// Waits until the key of `ticket` is the oldest in the lock or election queue `name`.
     ///
     /// # Errors
-    /// If the server stops, or the lease of the ticket has expired.
+    /// If the server stops, or the key's lease has expired.
     pub async fn wait(&self, name: &[u8], ticket: &Ticket) -> Result<pb::ResponseHeader, Status> {
         loop {
             let found = self.find_predecessor(name, ticket).await?;
@@ -233,9 +236,9 @@ impl WaitQueues {
 
     /// Deletes the key of a cancelled call, unless the key has changed since revision `written`.
     ///
-    /// A leftover key would block the queue for as long as the client renews its lease, so a member that cannot write
-    /// keeps retrying. Such a member cannot add keys either, so the number of these tasks is bounded by the number of
-    /// calls that were waiting on it.
+    /// A leftover key would block its lock or election queue for as long as the client renews its lease, so a member
+    /// that cannot write keeps retrying. Such a member cannot add keys either, so the number of retrying deletions is
+    /// bounded by the number of calls that were waiting on it.
     async fn abandon(self, key: Bytes, lease: LeaseId, written: i64) {
         let is_unchanged = is_unchanged(&key, written);
         let delete = Operation::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() });

@@ -1,6 +1,6 @@
 //! Runs reads within the memory budget, and chooses the thread for each. A read that must wait for memory takes its
-//! snapshot only afterwards. The key-value pairs of a response are loaded immediately if memory is available, and
-//! otherwise part by part while the response is being sent.
+//! snapshot of the key space only afterwards. The key-value pairs of a response are loaded immediately if memory is
+//! available, and otherwise part by part while the response is being sent.
 
 use tonic::Status;
 
@@ -42,7 +42,8 @@ pub(super) async fn respond(
     (snapshot, cost): (Snapshot, ReadCost),
     read: impl SnapshotRead,
 ) -> Result<Reply, Status> {
-    // The futures for large and lazy reads are boxed, because they would otherwise enlarge the future of every call.
+    // Box the futures for large reads and for responses that are read while being sent, because they would otherwise
+    // enlarge the future of every call.
     if cost.keys > MAX_SMALL_KEYS || cost.has_sorts() || cost.reads_leases {
         drop(snapshot);
         return Box::pin(respond_large(reader.clone(), account, cost, read)).await;
@@ -84,9 +85,9 @@ pub(super) async fn add_sort_cost(account: &Account, cost: ReadCost) -> Result<R
     if cost.has_sorts() { run(account, cost.keys, move || Ok(cost.count_sorts())).await } else { Ok(cost) }
 }
 
-/// Returns the key count to pass to `run` for a read that loads `keys` pairs. If the store is too large to be cached in
-/// memory, all but small reads are weighted so that they run on a blocking thread. Inline, their disk reads would stall
-/// all connections on the thread.
+/// Returns the key count by which a thread is chosen for a read that loads `keys` pairs. If the store is too large to
+/// be cached in memory, the count of all but small reads is raised so that they run on a blocking thread. Inline, their
+/// disk reads would stall all connections on the thread.
 pub(super) fn weight(reader: &Reader, keys: u64) -> u64 {
     let exceeds_memory = || memory::limit().is_some_and(|bytes| reader.sizes().in_use > bytes as u64 / 2);
     if keys > MAX_SMALL_KEYS && exceeds_memory() { keys.max(MAX_INLINE_KEYS + 1) } else { keys }
@@ -106,8 +107,8 @@ pub(super) async fn run<T: Send + 'static>(
     work().map_err(read_error_status)
 }
 
-/// Attaches the permit to a streamed reply, which holds it while being sent. For an unstreamed reply the permit is
-/// released, because the connection charges that reply when it takes it.
+/// Attaches a read's memory permit to a streamed reply, which holds it while being sent. For an unstreamed reply the
+/// permit is released, because the connection charges that reply to the memory budget when it takes it.
 pub(super) fn with_permit(mut reply: Reply, mut permit: Permit) -> Reply {
     if let Reply::Streamed(message) = &mut reply {
         permit.overdraw(message.unsent_bytes());
@@ -130,8 +131,8 @@ async fn start_lazy(
         lazy.set_part_bytes(sizes.find(|bytes| permit.try_resize(location_bytes + bytes)).unwrap_or(0));
     }
     let bytes = location_bytes + lazy.max_part_bytes();
-    // The list of pair locations is already allocated, and a permit covers nothing while it waits. So wait only if the
-    // list is small, and overdraw the budget otherwise.
+    // The list of where the response's pairs are stored is already allocated, and a permit that is waiting for memory
+    // accounts for none of it. So wait only if that list is small, and exceed the memory budget otherwise.
     if location_bytes <= SMALL_BYTES {
         permit.resize(bytes).await?
     } else {

@@ -31,7 +31,7 @@ impl Usage for KvService {
         let spans = self.guard.auth.now().readable(&identity).map_err(ClientError::from)?;
         let account = Account::of(&extensions);
         let _permit = account.take(Lane::Responses, limit * MAX_NAME_BYTES).await?;
-        // A connection runs one scan at a time, because each scan may read the whole index.
+        // A connection runs one scan for space usage at a time, because each scan may read the whole key index.
         let _scan_guard = account.lock_scan().await;
         let (reader, headers) = (self.reader.clone(), self.headers.clone());
         let scan = move || {
@@ -93,8 +93,8 @@ fn row_limit(limit: i64, default: usize) -> usize {
     usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(default).min(MAX_ROWS)
 }
 
-/// Load counting. Only authorized calls are counted, so an unauthorized client cannot inject key names into the load
-/// report.
+/// Counts KV calls for the report of load by prefix and client. Only authorized calls are counted, so an unauthorized
+/// client cannot inject key names into that report.
 impl KvService {
     pub(super) async fn count_read(&self, extensions: &Extensions, key: &[u8], read_bytes: usize) {
         self.count(

@@ -67,8 +67,8 @@ impl WatchService {
             metrics.clone(),
         );
         tokio::spawn(async move {
-            // Stop forwarding once the response stream is dropped. Forwarding may be blocked until the client reads a
-            // response, which never happens after a disconnect.
+            // Stop forwarding the client's watch requests once the response stream is dropped. Forwarding may be
+            // blocked until the client reads a response, which never happens after a disconnect.
             tokio::select! {
                 _ = responses_closed => {}
                 () = forward => {}
@@ -88,9 +88,9 @@ impl WatchService {
     }
 }
 
-/// Forwards a client's watch requests to the hub. If the client closes its side of the stream, its watchers stay active
-/// until the response stream is dropped, as in etcd. If a request cannot be read, the response stream fails with that
-/// error.
+/// Forwards a client's watch requests to the hub, which owns all of this member's watchers. If the client closes its
+/// side of the stream, its watchers stay active until the response stream is dropped, as in etcd. If a request cannot
+/// be read, the response stream fails with that error.
 async fn forward_requests(
     mut incoming: Streaming<pb::WatchRequest>,
     requests: StreamRequests,
@@ -112,7 +112,7 @@ async fn forward_requests(
         let sent = match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 let create = to_create(create);
-                // For the permission check, treat an empty key as the smallest key, as the hub does.
+                // For the permission check, treat an empty key as the smallest key, as the watcher itself will.
                 let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key.clone() };
                 let allowed = guard.check_read(&extensions, &key, &create.range_end).await;
                 if let Some(audited) = AuditedCall::of(&extensions) {
@@ -165,7 +165,8 @@ pub struct WatchResponses {
     metrics: Metrics,
     /// Fragments of a split response that are not encoded yet.
     fragments: VecDeque<pb::WatchResponse>,
-    /// Receives the error if a client request could not be read. Checked after the hub has closed the stream.
+    /// Receives the error if a client request could not be read. Checked after the hub (the owner of all watchers) has
+    /// closed the stream.
     request_error: oneshot::Receiver<Status>,
     /// Dropping this sender stops the task that forwards the client's requests.
     _open: oneshot::Sender<Infallible>,
@@ -191,8 +192,9 @@ impl WatchResponses {
                     }
                 }
                 Poll::Ready(None) if chunk.is_empty() => {
-                    // After a disk failure, the hub may stop before the front end cancels its calls. Always end the
-                    // stream with an error, because only then does etcd's client resume the watch on another member.
+                    // After a disk failure, the hub (the owner of all watchers) may stop before the open watch calls
+                    // are cancelled. Always end the stream with an error, because only then does etcd's client resume
+                    // the watch on another member.
                     let status =
                         self.request_error.try_recv().unwrap_or_else(|_| ClientError::Stopped.into());
                     return Poll::Ready(Some(Err(status)));

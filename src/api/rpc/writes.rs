@@ -20,14 +20,14 @@ use crate::wire::etcdserverpb::request_op::Request as Operation;
 pub(super) const PROPOSAL_BYTES: usize = 4 << 10;
 /// The number of copies of each written key and value: in the command, the raft entry and the stored pair.
 const COPIES: usize = 3;
-/// The maximum number of bytes that `apply` reads for the range operations of a transaction.
+/// The maximum number of bytes that are read for the range operations of a transaction while it is being applied.
 const RANGES_BYTES: usize = 256 << 10;
 /// A write that compares or deletes more keys than this is *wide*. Wide writes are proposed one at a time.
 const MAX_NARROW_KEYS: u64 = 1000;
 /// Reading a value takes as long as examining this many keys.
 const KEYS_PER_VALUE: u64 = 16;
 
-/// The cost of a write in `apply`.
+/// The cost of applying a write to the key space.
 #[derive(Default)]
 struct WriteCost {
     /// The total size of the keys and values that the write puts.
@@ -104,7 +104,7 @@ pub(super) fn admission(command: &Command, reader: &Reader) -> Admission {
 }
 
 /// Proposes a write that examines many keys, once no other such write is in flight on this member. The returned permit
-/// accounts for the memory of the outcome.
+/// accounts for the memory that the write's result occupies.
 pub(super) async fn propose_wide(
     consensus: Handle,
     account: &Account,
@@ -113,8 +113,8 @@ pub(super) async fn propose_wide(
 ) -> Result<(Outcome, Permit), Status> {
     let exclusive = account.lock_wide_write().await;
     let permit = account.take(Lane::Writes, bytes).await?;
-    // Propose in a separate task, which holds the lock until the proposal completes, even if the client cancels the
-    // call.
+    // Propose in a separate task, so that other writes that examine many keys stay locked out until the proposal
+    // completes, even if the client cancels the call.
     let proposed = tokio::spawn(async move {
         let _exclusive = exclusive;
         Ok((consensus.propose(command).await.map_err(ClientError::from)?, permit))

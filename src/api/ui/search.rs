@@ -9,8 +9,8 @@ use tonic::Status;
 
 use crate::wire::console::{SearchRequest, SearchResponse};
 
-/// The maximum total size of the matching keys of one step. The key that crosses a byte limit is still included, so
-/// that every step makes progress.
+/// The maximum total size of the matching keys that one search request returns. The key that crosses a byte limit is
+/// still included, so that every request makes progress.
 pub(crate) const MAX_FOUND_BYTES: usize = 256 << 10;
 const MAX_OFFERED_BYTES: usize = 16 << 20;
 const MAX_OFFERED_KEYS: usize = 100_000;
@@ -50,7 +50,7 @@ impl NameSearch {
         })
     }
 
-    /// Returns whether this step is still below its key and byte limits, so that another key may be offered.
+    /// Returns whether this search request is still below its key and byte limits, so that another key may be examined.
     pub(crate) fn has_capacity(&self) -> bool {
         self.response.keys.len() < self.limit
             && self.found_bytes < MAX_FOUND_BYTES
@@ -58,13 +58,13 @@ impl NameSearch {
             && self.offered_bytes < MAX_OFFERED_BYTES
     }
 
-    /// Returns whether this step has time left to fetch more keys. The first key may always be fetched.
+    /// Returns whether this search request has time left to fetch more keys. The first key may always be fetched.
     pub(crate) fn has_time(&self) -> bool {
         self.offered_keys == 0 || self.started.elapsed() < MAX_TIME
     }
 
     /// Adds `key` to the results if it contains the search string. A deleted key never matches, but counts towards the
-    /// limit on offered keys.
+    /// limit on keys examined per request.
     pub(crate) fn offer(&mut self, key: &[u8], exists: bool) {
         self.offered_keys += 1;
         if !exists {
@@ -80,7 +80,8 @@ impl NameSearch {
         }
     }
 
-    /// Finishes this step. `next` is the key at which the following step resumes, or `None` if the search is complete.
+    /// Builds the response to this search request. `next` is the key at which the following request resumes, or `None`
+    /// if the search is complete.
     pub(crate) fn finish(self, next: Option<&[u8]>) -> SearchResponse {
         SearchResponse { next: next.map(Bytes::copy_from_slice).unwrap_or_default(), ..self.response }
     }

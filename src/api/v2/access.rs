@@ -29,7 +29,7 @@ pub(super) struct V2User {
     users: Arc<UserDirectory>,
     /// Attached to the v3 calls that run as root, so that their audit log lines show the real user.
     audited: Option<AuditedCall>,
-    /// The connection's memory account, which is charged for waits and for v3 writes.
+    /// The connection's memory account, which is charged for `wait=true` requests and for v3 writes.
     pub account: Account,
 }
 

@@ -79,14 +79,14 @@ impl V2Api {
         Ok(first? == second?)
     }
 
-    /// Deletes an expired directory whose key and expiry entry were written at `revision`. The comparisons protect a
-    /// directory that has been refreshed since.
+    /// Deletes an expired v2 directory. `revision` is when its key and its *entry*, the extra key that marks it as
+    /// having a TTL, were written. The transaction's comparisons protect a directory that has been refreshed since.
     async fn expire(&self, path: NodePath, revision: i64) -> Result<(), V2Error> {
         let (user, entry) = (self.internal_user(), path.subtree(ENTRIES).0);
         let compares = vec![is_absent(path.subtree(TIMERS).0), modified_at(path.dir_key(), revision)];
         if !self.txn(&user, compares, delete_directory(&path)).await?.succeeded {
-            // If a v3 client has modified the directory key, the directory stays, but its stale expiry entry must still
-            // be deleted.
+            // If a v3 client has modified the directory key, the directory stays, but the stale key that marks it as
+            // having a TTL must still be deleted.
             self.txn(&user, vec![modified_at(entry.clone(), revision)], vec![delete(entry)]).await?;
         }
         Ok(())

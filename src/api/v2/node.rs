@@ -191,8 +191,8 @@ impl TreeNode {
         Some(Self::new(key, dir, StoredNode::of(&pair.value), pair.mod_revision))
     }
 
-    /// Returns the action to report for this node's deletion if no deletion marker records one: `expire` if the node
-    /// has a TTL, and `delete` otherwise.
+    /// Returns the v2 action to report for this node's deletion if the deleting transaction did not record one:
+    /// `expire` if the node has a TTL, and `delete` otherwise.
     pub fn default_deletion_action(&self) -> NodeAction {
         if self.expiration.is_some() { NodeAction::Expire } else { NodeAction::Delete }
     }

@@ -16,8 +16,8 @@ use crate::wire::etcdserverpb as pb;
 const PAGE_KEYS: i64 = 256;
 /// The maximum size of a directory listing, which is held in memory as a whole.
 const MAX_LISTING_BYTES: usize = 256 << 20;
-/// A listing that grows beyond this size reserves `COPIES` times the maximum listing size. That covers its nodes and
-/// their JSON text, whose buffer grows by doubling.
+/// A directory listing that grows beyond this size reserves memory for three times (`COPIES`) the maximum listing size.
+/// That covers its nodes and their JSON text, whose buffer grows by doubling.
 const MAX_SHORT_BYTES: usize = 256 << 10;
 const COPIES: usize = 3;
 

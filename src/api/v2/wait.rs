@@ -42,7 +42,8 @@ struct Change {
 }
 
 impl V2Api {
-    /// Starts a wait. Returns the current index and a stream with one JSON line per event.
+    /// Starts watching for a `wait=true` request. Returns the current v2 index and a stream with one JSON line per
+    /// event.
     pub(super) async fn wait(
         self: Arc<Self>,
         user: &V2User,

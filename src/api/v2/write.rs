@@ -16,14 +16,14 @@ use crate::client_error::ClientError;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::lease_server::Lease;
 
-/// A key that is written together with every in-order key. Comparing its revision ensures that the generated names
-/// increase in the order of the writes.
+/// A key that is written together with every in-order key (a node created by POST, whose name the server generates).
+/// Comparing its revision ensures that the generated names increase in the order of the writes.
 const SEQUENCE: &str = "/v2/sequence";
-/// A key that records the action of a deletion, in the same revision. It is written only if the action differs from the
-/// one that waiting clients would infer from the deleted node.
+/// A key that records the v2 action of a deletion, such as `compareAndDelete`, in the same revision. It is written only
+/// if the action differs from the one that `wait=true` clients would infer from the deleted node.
 pub(super) const DELETION_MARKER: &str = crate::api::rpc::V2_DELETION_MARKER;
 
-/// The transaction for a write that is valid in the state that the lookup saw.
+/// The transaction for a v2 write, which is valid as long as the state seen when its path was looked up still holds.
 #[derive(Default)]
 struct Plan {
     compares: Vec<pb::Compare>,
@@ -71,7 +71,7 @@ impl V2Api {
         };
         let permissions = user.may_change(&path)?;
         let (found, index) = self.look_up(user, &path, 0).await?;
-        // Another writer may have taken the generated name since it was chosen.
+        // Another writer may have taken the name that was generated for this in-order key since it was chosen.
         if change.is_in_order && index >= next_index && matches!(found, Lookup::Found(_)) {
             return Ok(None);
         }
@@ -117,8 +117,8 @@ impl V2Api {
         // After an error that is not matched below, the write may still be applied, so its lease must not be revoked.
         let result = match self.txn(user, compares, operations).await {
             Err(error) if error.is(ClientError::LeaseNotFound) => return Ok(None),
-            // Revoke the lease. If it stayed, a writer that is over its prefix quota could still fill the store with
-            // leases.
+            // A prefix quota has rejected the write, so revoke the lease for its TTL. If the lease stayed, a writer
+            // that is over its quota could still fill the store with leases.
             Err(error) if error.is_prefix_refusal() => {
                 self.revoke_unused_lease(user, lease);
                 return Err(error);
@@ -177,8 +177,8 @@ impl V2Api {
         result.pairs.iter().for_each(|pair| self.revoke_unused_lease(user, pair.lease));
     }
 
-    /// Revokes a lease in the background if no key is attached to it. Without this, every refresh would leave a lease
-    /// behind until its TTL runs out.
+    /// Revokes a lease in the background if no key is attached to it. Without this, every refresh of a node's TTL would
+    /// leave a lease behind until that lease expires.
     fn revoke_unused_lease(&self, user: &V2User, id: i64) {
         if id == 0 || !self.lease.leases.keys(LeaseId(id)).is_empty() {
             return;

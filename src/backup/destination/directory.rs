@@ -22,7 +22,8 @@ impl BackupDirectory {
         if self.exists(name)? {
             return Err(Error::Exists(name.to_owned()));
         }
-        // Before creating the probe object, list the root, which fails if the backup volume is known not to be mounted.
+        // The probe object, which tests exclusive creation, is the first file that a member writes. Before creating it,
+        // list the backup's root directory, which fails if its volume is known not to be mounted.
         if name == PROBE {
             self.children("")?;
         }
@@ -53,7 +54,8 @@ impl BackupDirectory {
         path.try_exists().map_err(io_error_at(&path))
     }
 
-    /// Lists a directory. Listing the root fails if it contains no timeline and its volume is known not to be mounted.
+    /// Lists a directory within the backup. Listing the backup's root fails if it has no `timeline-N` subdirectory and
+    /// its volume is known not to be mounted.
     pub fn children(&self, name: &str) -> Result<Vec<String>, Error> {
         let (path, failed) = (self.0.join(name), |error| self.unreadable(name, error));
         let entries = unless_missing(fs::read_dir(&path)).map_err(failed)?.into_iter().flatten();
@@ -104,8 +106,8 @@ fn publish_exclusively(temp_path: &Path, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Fsyncs a directory, so that removals keep their order across a power failure. Some network shares cannot fsync a
-/// directory, which is tolerated here as it is when creating objects.
+/// Fsyncs a directory, so that file removals keep their order across a power failure. Some network shares cannot fsync
+/// a directory, which is not treated as an error.
 fn sync_removals(directory: &Path) -> io::Result<()> {
     match fs::File::open(directory)?.sync_all() {
         Err(error) if error.kind() == ErrorKind::InvalidInput => Ok(()),

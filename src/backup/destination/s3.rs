@@ -56,7 +56,8 @@ pub(in crate::backup) struct BackupBucket {
     prefix: Path,
     /// Advice about credentials that is appended to error messages, or an empty string.
     hint: &'static str,
-    /// Drives the connections while a thread blocks in `run`. It is `None` only during `drop`.
+    /// The Tokio runtime that drives the S3 connections while a thread blocks on a request. It is `None` only during
+    /// `drop`.
     runtime: Option<Runtime>,
 }
 
@@ -113,7 +114,8 @@ impl BackupBucket {
 
     pub async fn create(&self, name: &str, content: Bytes) -> Result<(), Error> {
         let Err(error) = self.put(&self.path(name), content).await else { return Ok(()) };
-        // `object_store` reports every status 409 as an existing object, but 409 has other causes as well, so check.
+        // `object_store` reports every HTTP status 409 as an existing object, but 409 has other causes as well, so
+        // check that the object really exists.
         if matches!(error, object_store::Error::AlreadyExists { .. }) && self.exists(name).await? {
             return Err(Error::Exists(name.to_owned()));
         }
@@ -179,8 +181,9 @@ impl BackupBucket {
         self.fallback.put_opts(path, content.into(), PutMode::Create.into()).await.map(drop)
     }
 
-    /// Runs a read request, and retries it during an outage if `wait_out_outages` was called. A missing object, denied
-    /// access to an object and an invalid key in a listing are definite responses, so they are not retried.
+    /// Runs an S3 read request, and retries it during an outage if such retries are enabled, as they are for
+    /// command-line tools. A missing object, denied access to an object and an invalid key in a listing are definite
+    /// responses, so they are not retried.
     async fn read<T>(&self, attempt: impl AsyncFn() -> object_store::Result<T>) -> object_store::Result<T> {
         let mut first_failure = None;
         loop {

@@ -23,7 +23,8 @@ const MAX_LOGINS: usize = 4;
 const MIN_PROGRESS_BYTES: usize = 512;
 
 thread_local! {
-    /// Whether every request on this thread must have an account. See `Account::require_on_this_thread`.
+    /// Whether every request on this thread must carry its connection's memory account. See
+    /// `Account::require_on_this_thread`.
     static IS_REQUIRED: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -50,15 +51,16 @@ pub(super) struct LaneState {
     pub share: Allowance,
     /// The number of transfers that are waiting for the client to send or read data.
     pub open_transfers: AtomicUsize,
-    /// The number of transfers completed so far. A client is stalled while this count does not change.
+    /// How often the client has finished sending or reading data (a transfer). A client is stalled while this count
+    /// does not change.
     pub done_transfers: AtomicU64,
 }
 
 /// Marks data that the client has yet to send or read. Dropping the value completes the transfer.
 pub(crate) struct ClientTransfer(Account, Lane);
 
-/// Response bytes that keep their permit until they are sent, because hyper still buffers them after their call has
-/// returned.
+/// Response bytes that keep their memory reservation until they are sent, because hyper still buffers them after their
+/// call has returned.
 struct UnsentBytes {
     bytes: Bytes,
     _permit: Permit,
@@ -88,21 +90,22 @@ impl Account {
         Self(state)
     }
 
-    /// Returns the account for peers and for callers inside the process. Its budget is unlimited.
+    /// Returns the memory account for peers and for callers inside the process. Its budget is unlimited.
     pub fn internal() -> &'static Self {
         static INTERNAL: LazyLock<Account> =
             LazyLock::new(|| Account::open(&Budget::new(usize::MAX / 2, None), String::new()));
         &INTERNAL
     }
 
-    /// Marks the calling thread as one that serves clients. A request without an account would escape the budget there,
-    /// so in a debug build it aborts the process. Every test of a route thus also checks that the route has an account.
+    /// Marks the calling thread as one that serves clients. A request without a memory account would escape the memory
+    /// budget there, so in a debug build it aborts the process. Every test of a route thus also checks that the route
+    /// has an account.
     pub fn require_on_this_thread() {
         IS_REQUIRED.set(true);
     }
 
-    /// Returns the account in a request's extensions. An application that calls the library's services directly sets
-    /// none, and gets the unlimited internal account.
+    /// Returns the memory account in a request's HTTP extensions. An application that calls the library's services
+    /// directly sets none, and gets the unlimited internal account.
     pub fn of(extensions: &Extensions) -> &Self {
         extensions.get().unwrap_or_else(|| {
             debug_assert!(
@@ -126,7 +129,7 @@ impl Account {
         self.share(lane).capacity
     }
 
-    /// Returns an empty permit, which the caller can grow.
+    /// Returns a memory reservation of zero bytes, which the caller can grow.
     pub fn permit(&self, lane: Lane) -> Permit {
         Permit::empty(self.clone(), lane)
     }
@@ -141,7 +144,8 @@ impl Account {
         Ok(permit)
     }
 
-    /// Takes memory without waiting. This is meant for the lanes of the `calls` pool, which has no wait queue.
+    /// Reserves memory without waiting. This is meant for the memory pool of open calls, streams and watchers, which
+    /// has no wait queue.
     ///
     /// # Errors
     /// If the memory is not available.
@@ -150,8 +154,8 @@ impl Account {
         permit.grow_now(bytes).map(|()| permit)
     }
 
-    /// Returns whether the `events` pool has free capacity. The watch hub never waits for memory: while the pool is
-    /// full, its watchers fall behind and catch up later.
+    /// Returns whether the memory pool for watch events has free capacity. The delivery of events never waits for
+    /// memory: while the pool is full, watchers fall behind and catch up later.
     pub fn has_capacity_for_events(&self) -> bool {
         let pool = self.budget().pool(Lane::Events);
         let has_capacity = pool.main.used() < pool.main.capacity;
@@ -217,7 +221,8 @@ impl Account {
         self.0.scan.lock().await
     }
 
-    /// Waits until the connection has fewer than `MAX_LOGINS` other logins in progress.
+    /// Waits until the connection is below its limit of concurrent logins. The login counts until the result is
+    /// dropped.
     pub async fn acquire_login_slot(&self) -> impl Send {
         self.0.logins.acquire().await
     }

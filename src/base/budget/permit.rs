@@ -7,18 +7,18 @@ use tonic::Status;
 
 use super::{Account, Lane};
 
-/// A connection always gets this much memory in each lane, even if the pool is full. The limit on the number of
-/// connections allows for that.
+/// A connection always gets this much memory in each lane (category of memory use), even if the lane's pool is full.
+/// The limit on the number of connections allows for that.
 const GUARANTEED_BYTES: usize = 32 << 10;
-/// How long a cancelled write keeps its permit.
+/// How long the memory of a cancelled write stays reserved, because the write is still in the proposal queue.
 const CANCELLED_WRITE_TIME: Duration = Duration::from_millis(250);
 
 /// Memory that is reserved in the budget. Dropping the permit releases the memory.
 pub(crate) struct Permit {
     account: Account,
     lane: Lane,
-    /// The bytes charged to the connection's share. This equals `from_main + from_reserve`, except while the permit
-    /// waits for the pool.
+    /// The bytes charged to the connection's own limit. This equals the bytes taken from the memory pool (`from_main +
+    /// from_reserve`), except while the permit waits for that pool.
     bytes: usize,
     from_main: usize,
     from_reserve: usize,
@@ -38,8 +38,8 @@ impl Permit {
         self.try_add_light(bytes - self.bytes) || self.try_add(bytes - self.bytes)
     }
 
-    /// Grows the permit to at least `bytes` without waiting. This is meant for the `calls` pool, which has no wait
-    /// queue.
+    /// Grows the permit to at least `bytes` without waiting. This is meant for the memory pool of open calls, streams
+    /// and watchers, which has no wait queue.
     ///
     /// # Errors
     /// `Unavailable` if the memory is not free, because clients retry reads and watches after that status code.
@@ -79,7 +79,7 @@ impl Permit {
         }
         self.account.check_size(self.lane, bytes)?;
         self.shrink(0);
-        // The rarely needed wait is boxed, because its state would otherwise enlarge the future of every call.
+        // Waiting for memory is rare. Its future is boxed, because it would otherwise enlarge the future of every call.
         Box::pin(self.wait_for(bytes)).await;
         Ok(())
     }

@@ -12,23 +12,26 @@ use tokio::time::{Instant, sleep};
 use super::{Account, Budget, Lane, Pool, PoolKind};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a client may hold memory without reading or sending while the pool is full.
+/// How long a client may hold memory without reading or sending while the memory pool is full. After that, its
+/// connection is closed.
 pub(super) const MAX_STALL: Duration = Duration::from_secs(2);
 /// How long a client may hold memory without reading or sending if only its own calls are waiting.
 pub(super) const MAX_SELF_BLOCKING_STALL: Duration = Duration::from_secs(30);
-/// The minimum interval between two warnings about one pool.
+/// The minimum interval between two warnings that the same memory pool is short.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 struct ShortageMonitor {
-    /// Maps each account number and lane with open transfers to its count of completed transfers, and the time when
-    /// that count last changed.
+    /// Tracks the connections that hold memory for data which the client has yet to send or read (open transfers). Maps
+    /// each account number and category of memory use to its count of completed transfers, and the time when that count
+    /// last changed.
     stalls: HashMap<(u64, usize), (u64, Instant)>,
     warned_at: [Option<Instant>; PoolKind::ALL.len()],
 }
 
 impl Budget {
-    /// Runs the shortage monitor until the future is dropped. The monitor sleeps while no call is waiting for memory.
+    /// Warns about memory shortages and closes stalled connections, until the future is dropped. Sleeps while no call
+    /// is waiting for memory.
     pub async fn watch_shortages(self: Arc<Self>) {
         let mut monitor = ShortageMonitor::default();
         loop {
@@ -71,8 +74,8 @@ impl ShortageMonitor {
         any_waits
     }
 
-    /// Returns the time since the client last completed a transfer in `lane`, or `None` if it has no open transfer or
-    /// holds only a little memory.
+    /// Returns the time since the client last finished sending or reading data whose memory is charged to `lane`.
+    /// Returns `None` if no such data is pending, or if the client holds only a little memory.
     fn stall_time(
         &mut self,
         account: &Account,

@@ -14,13 +14,13 @@ use crate::state::command::{Command, Kind, Rejection};
 use crate::state::mvcc::Reader;
 use crate::wire::etcdserverpb::CompactionRequest;
 
-/// How often revision mode checks whether a compaction is due.
+/// How often automatic compaction in revision mode checks whether a compaction is due.
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 const HOUR: Duration = Duration::from_secs(3600);
 /// `--compact-when-full` compacts only if the store uses more than this percentage of the quota.
 const NEARLY_FULL_PERCENT: u64 = 80;
-/// `--compact-when-full` compacts only if history takes at least this percentage of the quota. Compacting a store that
-/// is full of live keys would gain nothing, and would force lagging watchers to list again.
+/// `--compact-when-full` compacts only if key history takes at least this percentage of the quota. Compacting a store
+/// that is full of live keys would gain nothing, and would force lagging watchers to list again.
 const HISTORY_PERCENT: u64 = 10;
 
 /// Decides when to compact, and at which revision, from the revisions seen over time. The caller passes the time.
@@ -40,7 +40,8 @@ impl Schedule {
         Self { retention, samples: VecDeque::new(), compacted: Revision(0), next_due: now + first_delay }
     }
 
-    /// Returns how often to call `check`. In periodic mode, that is ten times between two compactions.
+    /// Returns how often to check whether a compaction is due. In periodic mode, that is ten times between two
+    /// compactions.
     fn check_interval(&self) -> Duration {
         match self.retention {
             AutoCompaction::Periodic(period) => (period.min(HOUR) / 10).max(Duration::from_millis(10)),

@@ -29,8 +29,8 @@ const MAX_CHECKPOINTS_PER_COMMAND: usize = 1000;
 pub async fn run(leases: Leases, consensus: Handle, metrics: Metrics, lead: impl Fn(Term) -> bool) {
     let mut ticks = ticks::every(CHECK_INTERVAL);
     let mut next_checkpoint = Instant::now() + CHECKPOINT_INTERVAL;
-    // With many leases, a round of checkpoints takes seconds. It runs concurrently with this loop, because leases must
-    // keep expiring meanwhile.
+    // With many leases, a round of checkpoints takes seconds. It runs concurrently with the lease expiry loop below,
+    // because leases must keep expiring meanwhile.
     let mut round = pin!(Fuse::terminated());
     loop {
         tokio::select! {
@@ -123,10 +123,10 @@ async fn revoke(
 }
 
 /// Writes the remaining time of each lease whose TTL exceeds `longer_than` to the raft log. Does nothing on a follower
-/// or in a mixed cluster.
+/// or in a mixed cluster (one with etcd and Decklog members).
 pub async fn checkpoint(leases: &Leases, consensus: &Handle, longer_than: Duration) {
-    // Mixed clusters get no checkpoints. By default, etcd never clears one, so an etcd leader would renew the lease
-    // only for the checkpointed time.
+    // Clusters with both etcd and Decklog members get no lease checkpoints. By default, etcd never clears one, so an
+    // etcd leader would renew the lease only for the checkpointed time.
     if !consensus.status().is_leader || consensus.progress().mixed().is_some() {
         return;
     }

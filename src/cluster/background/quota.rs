@@ -20,21 +20,23 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const WARNING_LEVELS: [u64; 2] = [80, 90];
 /// NOSPACE is disarmed automatically only below this percentage of the quota.
 const DISARM_BELOW: u64 = 90;
-/// A warning is repeated only after the store has shrunk more than this many percentage points below the warning's
-/// level.
+/// A warning about the store's size is repeated only after the store has shrunk more than this many percentage points
+/// below the warning's level.
 const MARGIN: u64 = 5;
 const LOGGED_PREFIXES: usize = 5;
-/// Estimated memory of one index entry, excluding the bytes of the key.
+/// Estimated memory of one entry of the in-memory key index, excluding the bytes of the key.
 const INDEX_BYTES_PER_KEY: u64 = 100;
-/// The estimate counts at most this many bytes of a stored key-value pair as its key. The value fits a Kubernetes
-/// event, whose key is also held by its lease.
+/// The estimate of the key index's memory counts at most this many bytes of a stored key-value pair as its key. This
+/// limit fits a Kubernetes event, whose key is also held by its lease.
 const MAX_KEY_BYTES: u64 = 150;
-/// Store bytes per key in a large Kubernetes cluster. The estimate uses this until the store has enough data of its
-/// own.
+/// Store bytes per key in a large Kubernetes cluster. The estimate of the key index's memory uses this until the store
+/// has enough data of its own.
 const TYPICAL_BYTES_PER_KEY: u64 = 3300;
-/// The store has enough data to extrapolate from once it reaches the quota divided by this number.
+/// Once the store's size reaches the quota divided by this number, the key index's memory at the full quota is
+/// extrapolated from the store's own data.
 const SAMPLE_DIVISOR: u64 = 10;
-/// etcd's default quota. Only a higher quota can cause the memory warning while the store is still empty.
+/// etcd's default quota. Only a higher quota can cause the warning about too little memory for the key index while the
+/// store is still empty.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 pub(crate) struct QuotaMonitor {
@@ -67,7 +69,7 @@ impl QuotaMonitor {
         }
     }
 
-    /// Warns if the index of a full store would take more than half of the memory. Returns whether it did.
+    /// Warns if the key index of a full store would take more than half of the memory. Returns whether it did.
     fn warn_of_memory(&self) -> bool {
         let memory_bytes = memory::limit().map_or(u64::MAX, |bytes| bytes as u64);
         let index_bytes =
@@ -118,8 +120,8 @@ impl QuotaMonitor {
     }
 }
 
-/// Estimates the memory that the index will need when the store reaches its quota. If the store has too little data to
-/// extrapolate from and the quota is at most the default, returns the estimate for the current keys.
+/// Estimates the memory that the key index will need when the store reaches its quota. If the store has too little data
+/// to extrapolate from and the quota is at most the default, returns the estimate for the current keys.
 fn full_index_bytes(quota_bytes: u64, bytes_in_use: u64, keys: u64) -> u64 {
     let stored_bytes = bytes_in_use.checked_div(keys).unwrap_or(TYPICAL_BYTES_PER_KEY).max(1);
     let index_of =

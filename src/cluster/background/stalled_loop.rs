@@ -61,8 +61,8 @@ pub(crate) struct StatusPoll<'a> {
 }
 
 impl<'a> StatusPoll<'a> {
-    /// Starts a poll. Call this before sending the first request, because only responses given after the recorded start
-    /// time prove that the term was still current at that time.
+    /// Starts a poll of the other members' status. Call this before sending the first request, because only responses
+    /// given after the recorded start time prove that the term was still current at that time.
     pub fn start(consensus: &'a Handle, members: &Members) -> Self {
         let (progress, local) = (&**consensus.progress(), consensus.status());
         // A leader can confirm its term only after it has applied an entry of that term. From then on, its raft log

@@ -13,11 +13,11 @@ use crate::telemetry::load;
 use crate::telemetry::metrics::Metrics;
 use crate::wire::usage::Traffic;
 
-/// Maximum number of prefixes in a metric. All further prefixes are summed under an empty label.
+/// Maximum number of key prefixes in a metric. All further prefixes are summed under an empty label.
 const MAX_PREFIXES: usize = 50;
 
-/// Advances the load window until the future is dropped. If `parent` is set, also exports metrics for the prefixes
-/// directly below it.
+/// Advances the sliding window of request load until the future is dropped. If `parent` is set, also exports metrics
+/// for the key prefixes directly below it.
 pub(crate) async fn run(reader: Reader, metrics: Metrics, parent: Option<String>) {
     let mut ticks = interval(load::SLICE);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

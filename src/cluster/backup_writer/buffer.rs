@@ -72,7 +72,8 @@ pub(super) struct SegmentEntries {
 }
 
 impl EntryBuffer {
-    /// Creates an empty buffer. The state at `start` counts as unsaved until the writer finds it in the backup.
+    /// Creates an empty buffer that follows the restore point `start`. The state at `start` counts as not backed up
+    /// until the backup writer finds it in the backup.
     pub fn new(start: RestorePoint, capacity: usize) -> Self {
         let state = State {
             start,
@@ -103,7 +104,7 @@ impl EntryBuffer {
                 state.restart_at(after);
                 continue;
             }
-            // Give a large entry its own chunk, so that `shrink_to` can exempt it from the capacity.
+            // Give a large entry its own chunk, because one very large chunk is exempt from the buffer's size limit.
             if bytes >= CHUNK_BYTES {
                 state.seal();
             }
@@ -122,12 +123,13 @@ impl EntryBuffer {
         }
     }
 
-    /// Loads the entries that were left unsaved at the last shutdown into a newly created buffer. `start` is the
-    /// restore point before them. Returns `false` if they do not lead up to the member's recovered state.
+    /// Loads the entries that were not yet backed up at the last shutdown into a newly created buffer. `start` is the
+    /// restore point before them. Returns `false` if they do not lead up to the state that the member recovered from
+    /// its store at startup.
     pub fn resume(&self, start: RestorePoint, mut entries: Bytes, unreliable: &[(u64, u64)]) -> bool {
         let mut state = self.state.lock();
-        // The recovered store is not ahead of `start`, so `apply` will replay all the loaded entries from the raft log
-        // anyway.
+        // The store that was recovered at startup contains none of these entries, so they will all be applied again
+        // from the raft log and buffered then.
         if state.start.index <= start.index {
             return true;
         }
@@ -183,8 +185,8 @@ impl EntryBuffer {
     pub fn snapshot(&self) -> BufferedEntries {
         let mut state = self.state.lock();
         state.seal();
-        // Enforce the capacity here as well as in `push`. A failing writer calls this method so often that `push` may
-        // never fill a chunk.
+        // Enforce the size limit here too. `push` does so only when it fills a chunk, which may never happen while a
+        // failing backup writer keeps calling this method, because each call closes the current chunk.
         state.shrink_to(self.capacity);
         BufferedEntries {
             start: state.start,
@@ -232,13 +234,13 @@ impl EntryBuffer {
 }
 
 impl State {
-    /// Moves the entries in `open` into `chunks`.
+    /// Closes the chunk that is being filled, by moving its entries to the queue of completed chunks.
     fn seal(&mut self) {
         if self.open.is_empty() {
             return;
         }
-        // Merge into the last chunk if the result is still small. Without this, every retry of a failing writer would
-        // add a tiny chunk.
+        // Merge into the last chunk if the result is still small. Each retry of a failing backup writer seals the
+        // newest entries, and would otherwise add a tiny chunk.
         if let Some(last) =
             self.chunks.back_mut().filter(|last| last.entries.len() + self.open.len() < CHUNK_BYTES)
         {
@@ -246,8 +248,8 @@ impl State {
             self.bytes += self.open.len();
             return self.open.clear();
         }
-        // Allocate chunks without spare capacity, so that `bytes` reflects their memory use. Large chunks are moved
-        // instead of copied.
+        // Allocate chunks without spare capacity, so that the buffer's byte count reflects their memory use. Large
+        // chunks are moved instead of copied.
         let entries = if self.open.len() > 2 * CHUNK_BYTES {
             Bytes::from(std::mem::take(&mut self.open).into_boxed_slice())
         } else {
@@ -269,7 +271,8 @@ impl State {
         }
     }
 
-    /// Marks the timestamp of the entry at `index` as unreliable. That entry must be the next one after `end`.
+    /// Marks the timestamp of the entry at `index` as unreliable. That entry must directly follow the newest buffered
+    /// one.
     fn mark_unreliable(&mut self, index: u64) {
         match self.unreliable.last_mut() {
             Some((_, last)) if *last == self.end.index => *last = index,
@@ -361,7 +364,7 @@ fn next_entry(bytes: &mut Bytes) -> Option<(RestorePoint, Bytes)> {
     (!bytes.is_empty()).then(|| records::take_entry(bytes).expect("a chunk has whole entries"))
 }
 
-/// Removes and returns the leading changes up to and including `revision`.
+/// Removes and returns the key changes at the front of `changes`, up to and including `revision`.
 fn take_through<'a>(changes: &mut &'a [StoredChange], revision: Revision) -> &'a [StoredChange] {
     let taken;
     (taken, *changes) = changes.split_at(changes.partition_point(|change| change.at.main <= revision));

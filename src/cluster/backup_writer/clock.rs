@@ -8,8 +8,8 @@ use super::micros;
 use crate::backup::CLOCK_TOLERANCE;
 
 /// After a clock jump, the new time is accepted once it has lasted for half the size of the jump, or for this many
-/// microseconds if that is shorter. A brief clock error therefore leaves no wrong timestamp in the change log, and an
-/// accepted backward jump still appears there as a clock regression.
+/// microseconds if that is shorter. A brief clock error therefore leaves no wrong timestamp in the backup. After an
+/// accepted backward jump, the backup's timestamps still go backwards, so a restore can detect it.
 const MAX_SETTLE_MICROS: i64 = 600_000_000;
 
 #[derive(Clone, Copy)]

@@ -38,19 +38,22 @@ pub(crate) trait BackupHost: Send + Sync {
     fn has_removed(&self, _author: SegmentAuthor) -> bool {
         false
     }
-    /// Reads the state that this member persisted about the configured backup target before startup.
+    /// Reads the timeline number and encryption key ID that this member persisted for the configured backup target
+    /// before startup.
     fn read_backup_state(&self) -> Option<BackupState>;
     fn write_backup_state(&self, state: &BackupState) -> io::Result<()>;
-    /// Checks whether this member is a standby whose data is known to be wrong, and which therefore must not write the
-    /// backup.
+    /// Checks whether this member is a standby (a permanent learner) whose data is known to be wrong, and which
+    /// therefore must not write the backup.
     fn has_diverged(&self) -> bool {
         false
     }
-    /// Runs a long job in the background, so that the writer can continue to write segments.
+    /// Runs a long job, such as a full backup, in the background, so that the backup writer can continue to write
+    /// segments.
     fn spawn(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()>;
 }
 
-/// The `BackupHost` of a real server.
+/// Gives the backup writer the clocks, consensus, local state and threads of a real server, as opposed to a simulated
+/// one.
 pub(crate) struct ServerHost {
     pub consensus: Handle,
     pub member: MemberId,
@@ -76,8 +79,8 @@ impl BackupHost for ServerHost {
     }
 
     fn catch_up(&self) -> Result<u64, Error> {
-        // Fail immediately without a leader. The read barrier would wait for its full timeout, and be counted as a
-        // failed client read.
+        // Fail immediately without a leader. The linearizable read below would wait for its full timeout, and be
+        // counted as a failed client read.
         if self.consensus.status().leader.0 == 0 {
             return Err(ConsensusError::NoLeader.into());
         }

@@ -22,18 +22,18 @@ use crate::state::snapshot::SnapshotSource;
 
 /// A new full backup is written when the current one is this old, or older than `--backup-keep` if that is shorter.
 const FULL_BACKUP_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// A new full backup is written when the change log after the current one exceeds both this size and twice the size of
-/// that full backup. This bounds the restore time.
+/// A new full backup is written when the change log since the last full backup exceeds both this size and twice the
+/// size of that full backup. This bounds the restore time.
 const MIN_LOG_BYTES: u64 = 256 << 20;
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(3600);
-/// Interval between audits, which read the current full backup and its segments. An audit is also due after each
-/// startup.
+/// Interval between audits, which verify the latest full backup and the segments after it by reading them. An audit is
+/// also due after each startup.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// Limit for the retry delay, which doubles with each failed full backup because S3 Object Lock retains the parts of
-/// every attempt.
+/// Maximum delay before a failed full backup is retried. The delay doubles with each failure, because S3 Object Lock
+/// retains the objects uploaded by every attempt.
 const MAX_FULL_BACKUP_PAUSE: Duration = Duration::from_secs(900);
 
 /// The schedule of the backup's maintenance jobs, and the job that is running. All deadlines are readings of the host's
@@ -45,7 +45,8 @@ pub(super) struct Maintenance {
     monitor: BackupMonitor,
     running: Option<RunningJob>,
     inspection: Option<Inspection>,
-    /// The newest segment after which an operator has requested a full backup.
+    /// The segment that was the newest when an operator last requested a full backup. Only a full backup at a later
+    /// segment satisfies that request.
     requested_after: Option<SegmentId>,
     next_request: Duration,
     next_audit: Duration,
@@ -60,11 +61,12 @@ pub(super) struct Maintenance {
 struct Inspection {
     /// The full backup from which the latest state can be restored, if the job found one.
     full_backup: Option<FullBackup>,
-    /// The uptime at which a new inspection is due.
+    /// The uptime at which this result expires, so that the backup's objects must be listed again.
     valid_until: Duration,
 }
 
-/// The kinds of maintenance job. Each finishes by pruning, unless a missing full backup is more urgent.
+/// The kinds of backup maintenance job. Each ends by pruning old objects, unless writing a missing full backup is more
+/// urgent.
 enum Task {
     Inspect,
     Audit,
@@ -81,7 +83,8 @@ struct RunningJob {
 struct JobOutcome {
     /// The full backup from which the latest state can be restored, if the job found one.
     full_backup: Option<FullBackup>,
-    /// Whether the job has written or read the whole full backup, as opposed to only listing it.
+    /// Whether the maintenance job has written or read all data of the full backup that it found, as opposed to only
+    /// listing its objects.
     is_verified: bool,
 }
 
@@ -89,7 +92,8 @@ struct Job {
     archive: Archive,
     monitor: BackupMonitor,
     head: Segment,
-    /// Full backups with a running time up to this value are older than the retention period.
+    /// Full backups taken up to this time are older than the retention period. It is measured on a clock that advances
+    /// only while a member that writes the backup is running.
     retention_cutoff: i64,
 }
 
@@ -117,8 +121,8 @@ impl Maintenance {
         }
     }
 
-    /// Checks whether a full backup should be written now. If the last inspection is out of date, starts an inspection
-    /// or audit and returns `false`.
+    /// Checks whether a full backup should be written now. If this member's knowledge of the existing full backups is
+    /// out of date, starts a job that lists or verifies them, and returns `false`.
     pub fn needs_full_backup(&mut self, head: &Segment, running_time: i64) -> io::Result<bool> {
         if !self.is_ready() {
             return Ok(false);
@@ -153,13 +157,14 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Discards the result of the last inspection, because another member may have written a full backup since.
+    /// Forgets which full backup the last maintenance job found, because another member may have written a newer one
+    /// since.
     pub fn invalidate_inspection(&mut self) {
         self.inspection = None;
     }
 
-    /// Resets the state that only the active backup writer tracks. Called while this member is not writing the change
-    /// log.
+    /// Forgets the latest full backup and the backup's progress, which only the member that writes the backup tracks.
+    /// Called while this member is not writing it.
     pub fn resign(&mut self) {
         self.monitor.resign();
         self.invalidate_inspection();
@@ -186,9 +191,9 @@ impl Maintenance {
         let job = self.running.take().expect("the result is that of a job");
         match result {
             Ok(JobOutcome { full_backup, is_verified }) => {
-                // Postpone the next audit only if this job verified a full backup. After an audit finds damage, audits
-                // thus stay due until a new full backup is written. An inspection only lists objects, and would accept
-                // the damaged one.
+                // Postpone the next audit (a complete read of the latest full backup and its segments) only if this job
+                // verified a full backup. After an audit finds damage, audits thus stay due until a new full backup is
+                // written. A job that only lists objects would accept the damaged one.
                 if is_verified && full_backup.is_some() {
                     self.next_audit = now + AUDIT_INTERVAL;
                 }
@@ -267,8 +272,8 @@ impl Job {
                 .write_full_backup(state)
                 .and_then(|()| Ok(JobOutcome { full_backup: current()?, is_verified: true })),
         };
-        // Pruning may take long, and only one job runs at a time. If the latest state has no full backup, skip pruning
-        // so that one can start immediately, unless the target may be too full for it.
+        // Pruning may take long, and only one job runs at a time. If no full backup can restore the latest state, skip
+        // pruning so that a new full backup can start immediately, unless the backup target may be too full for it.
         let lacks_full_backup = found.as_ref().is_ok_and(|found| {
             !found.full_backup.iter().any(|full_backup| leads_to(full_backup, &self.head))
         });
@@ -306,9 +311,9 @@ impl Job {
                 );
                 JobOutcome::default()
             }
-            // A failure of the target proves nothing about its objects, so leave the audit due for the next inspection.
-            // Failing the job instead would read the whole full backup again every few seconds, and delay the next full
-            // backup.
+            // A failure to reach the backup target proves nothing about its objects, so return the full backup as
+            // unverified, and verify it when the next periodic check is due. Failing the job instead would read the
+            // whole full backup again every few seconds, and delay the next full backup.
             Err(error) => {
                 self.monitor.report_failure("cannot check the backup objects", &error);
                 JobOutcome { full_backup: Some(full_backup), is_verified: false }
@@ -319,8 +324,8 @@ impl Job {
     /// Deletes the objects that are older than the retention period. A failure is only reported, because a target that
     /// forbids deletions can still accept a backup.
     fn prune(&self) {
-        // A full backup after `head` was written by another member, whose running time this member has not seen, so it
-        // never counts as expired.
+        // A full backup after the newest segment that this member knows was written by another member. This member
+        // cannot tell its age, so it never counts as expired.
         let is_expired = |full_backup: &FullBackup| {
             full_backup.number <= self.head.number && full_backup.running_time() <= self.retention_cutoff
         };

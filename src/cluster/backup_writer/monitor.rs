@@ -111,16 +111,17 @@ impl BackupMonitor {
         self.state.lock().without_full_backup_since.is_some()
     }
 
-    /// Clears the state that only the active backup writer tracks. The member that writes the change log also reports a
-    /// missing full backup.
+    /// Forgets the time of the last save and whether a full backup is missing. Only the member that currently writes
+    /// the backup reports these.
     pub fn resign(&self) {
         let state = &mut *self.state.lock();
         state.without_full_backup_since = None;
         state.saved_through = None;
     }
 
-    /// Updates the backup gauges, and warns if the backup is behind. A member that cannot read the target does not
-    /// learn what its peers have saved, so an alert must also check the time of their last save.
+    /// Updates the backup gauges, and warns if the backup is behind. A member that cannot read the backup target does
+    /// not learn what its peers have saved, so a monitoring alert on its lag must also check the peers' time of last
+    /// save.
     pub fn sample(&self) {
         let unsaved_since = self.recorder.buffer.unsaved_since();
         let now = self.recorder.now().time;

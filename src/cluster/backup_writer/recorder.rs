@@ -15,8 +15,8 @@ use crate::base::ids::{LogIndex, LogPosition, Revision, Term};
 use crate::pipeline::apply::AppliedEffects;
 use crate::pipeline::consensus::ConsensusError;
 
-/// A follower's timestamps are reliable only if it has passed a read barrier this recently, which bounds how late they
-/// can be.
+/// The timestamps that a follower gives to applied entries are reliable only if it has completed a linearizable read
+/// this recently, which bounds how late they can be.
 const CONTACT_LIMIT: Duration = Duration::from_secs(3);
 
 pub(crate) struct Recorder {
@@ -25,8 +25,8 @@ pub(crate) struct Recorder {
     replayed_through: LogIndex,
     /// Shared by `apply` and the backup threads, which hold the lock only to take a reading.
     clock: Mutex<SteadyClock>,
-    /// The uptime at which this member's last successful read barrier started. It has applied all entries committed
-    /// before then.
+    /// The uptime at which this member's last successful read barrier (the wait of a linearizable read) started. The
+    /// member has applied all entries committed before then.
     caught_up_at: Mutex<Option<Duration>>,
 }
 
@@ -69,7 +69,7 @@ impl Recorder {
     pub fn record(&self, effects: &AppliedEffects, stamp: BatchStamp) {
         self.buffer.push(effects, stamp.clock.time, |entry| {
             // A leader applies entries of its own term as soon as they are committed, so their timestamps are reliable
-            // without a read barrier.
+            // even if it has not recently confirmed that it is up to date.
             let is_fresh = stamp.is_in_contact || stamp.leader_term == Some(entry.term);
             stamp.clock.is_reliable && is_fresh && entry.index > self.replayed_through
         });
@@ -81,8 +81,8 @@ impl Recorder {
         self.buffer.restart_at(RestorePoint::new(position, revision, self.now().time));
     }
 
-    /// Runs a read barrier. A follower's timestamps stay reliable only if this succeeds at least once per
-    /// `CONTACT_LIMIT`.
+    /// Confirms, as a linearizable read does, that this member has applied all committed entries. The timestamps that a
+    /// follower gives to entries stay reliable only if this succeeds at least every 3 seconds (`CONTACT_LIMIT`).
     pub fn confirm_contact(&self) {
         if let Err(error) = self.catch_up() {
             tracing::debug!(%error, "the backup has no contact with a leader");
@@ -98,7 +98,8 @@ impl Recorder {
     pub(super) fn catch_up(&self) -> Result<u64, Error> {
         let started = self.host.uptime();
         let applied = self.host.catch_up()?;
-        // `apply` completes the read barrier before it fills the buffer, so the last entries may not have arrived yet.
+        // The apply thread reports entries as applied before it adds them to the backup buffer, so the last ones may
+        // not have arrived there yet.
         while self.buffer.end().index < applied {
             if !self.buffer.wait(Duration::from_millis(1)) {
                 return Err(ConsensusError::Stopped.into());

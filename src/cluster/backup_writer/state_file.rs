@@ -23,18 +23,20 @@ pub(crate) struct BackupState {
     pub key: Option<String>,
 }
 
-/// Where a member's data came from, such as a restore or a copy. It matters only until the cluster has its own
-/// timeline.
+/// Where a member's data came from, such as a restore or a copy. It matters only until the cluster has started its own
+/// timeline (history) in the backup.
 #[derive(Default)]
 pub(crate) struct MemberLineage {
-    /// Hash of the cluster token and the initial peer URLs. Recorded in the `TimelineOrigin` of a new timeline.
+    /// Hash of the cluster token and the initial peer URLs. A new timeline in the backup records it, to identify the
+    /// cluster that started it.
     pub initial_cluster_hash: u64,
     /// The timelines that were superseded by the restore which created this member.
     pub replaces: Vec<TimelineEnd>,
     /// Whether the backup state file was written in another directory or with other peer URLs. A moved data directory
     /// cannot be distinguished from a copy.
     pub is_copy: bool,
-    /// Whether the cluster has only this member, so that a copy need not wait for a peer to continue the old timeline.
+    /// Whether the cluster has only this member. If so, a member whose data directory looks copied starts a new backup
+    /// timeline without waiting to see whether a peer continues the old one.
     pub is_single_member: bool,
 }
 
@@ -48,8 +50,8 @@ struct StoredBackupState {
     /// own timeline.
     #[serde(default)]
     replaces: Vec<TimelineEnd>,
-    /// Identifies the directory and peer URLs with which this file was written, to detect copies. Restores and earlier
-    /// releases write none.
+    /// Identifies the directory and peer URLs with which this file was written, to detect a copied data directory.
+    /// `None` if a restore or an earlier release wrote the file.
     #[serde(rename = "place")]
     fingerprint: Option<String>,
 }
@@ -58,15 +60,15 @@ struct StoredBackupState {
 /// ignored.
 pub(crate) struct BackupStateFile {
     path: PathBuf,
-    /// The directory's creation time (or inode number), which changes when its files are copied, and the peer URLs,
-    /// which change when the machine is cloned.
+    /// Detects a copied member. Consists of the creation time (or inode number) of the state file's directory, which
+    /// changes when its files are copied, and the peer URLs, which change when the machine is cloned.
     fingerprint: Option<String>,
     target: String,
 }
 
 impl BackupStateFile {
-    /// Locates the state file in `directory`. That directory must be the one with the member's identity, so that wiping
-    /// the member also deletes the file.
+    /// Locates the backup state file in `directory`. That must be the directory that stores the member's identity, so
+    /// that wiping the member also deletes the file.
     pub fn new(directory: &Path, target: &str, peer_urls: &str) -> Self {
         let directory_id = directory.metadata().ok().map(|metadata| {
             let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
@@ -80,8 +82,8 @@ impl BackupStateFile {
         self.load().filter(|stored| stored.target == self.target).map(|stored| stored.state)
     }
 
-    /// Determines from the state file whether this member was restored or copied. The recorded target is ignored,
-    /// because a copy may reach the same target through a different path.
+    /// Determines from the backup state file whether this member was restored or copied. The backup location recorded
+    /// in the file is ignored, because a copy may reach the same backup through a different path.
     pub fn lineage(&self, initial_cluster_hash: u64, members: usize) -> MemberLineage {
         let (replaces, fingerprint) =
             self.load().map(|stored| (stored.replaces, stored.fingerprint)).unwrap_or_default();

@@ -27,21 +27,24 @@ use crate::state::mvcc::{self, Reader};
 use crate::storage::StoredChange;
 use crate::wire::EncodedKeyValue;
 
-/// Maximum number of segments that a member reads in search of an effect that it can compare with its own history.
+/// Maximum number of segments that a member reads in search of a backed-up change that it can compare with its own
+/// history.
 const MAX_COMPARED: u64 = 16;
-/// Maximum number of segments after the known head that a member probes for by name, which is cheaper than listing.
+/// Maximum number of segments after the newest known one that a member looks up by name, which is cheaper than listing
+/// the backup.
 const MAX_PROBES: u64 = 4;
 /// A timeline is continued only if at most this many segments at its end are damaged.
 const MAX_DAMAGED: u64 = 4;
 
 /// Where in the backup this member's next segment belongs.
 pub(super) enum Continuation {
-    /// Directly after this segment, which ends with an entry that this member has.
+    /// The next segment directly follows the given one, which ends with an entry that this member has.
     Unbroken(Segment),
-    /// After this segment, but in a new run, because entries may be missing in between.
+    /// The next segment follows the given one, but is marked as coming after a gap, because entries may be missing in
+    /// between.
     AfterGap(Segment),
-    /// At the start of a new timeline. `ancestor` is the newest segment of the timeline that the new one supersedes, if
-    /// there is one.
+    /// The next segment starts a new timeline. `ancestor` is the newest segment of the timeline that the new one
+    /// supersedes, if there is one.
     NewTimeline { timeline: u64, ancestor: Option<Segment> },
 }
 
@@ -97,12 +100,13 @@ enum TimelineMatch {
     Foreign,
 }
 
-/// The result of comparing the newest effects that both a timeline and this member have.
+/// The result of comparing the newest changes (to keys, leases, users or roles) that both a backup timeline and this
+/// member have.
 #[derive(Clone, Copy, PartialEq)]
 enum EffectComparison {
     Equal,
     Different,
-    /// There are no effects to compare, or they have been pruned, compacted or are unreadable.
+    /// The backup and this member have no changes to compare, or those changes are pruned, compacted or unreadable.
     Unknown,
 }
 
@@ -144,9 +148,9 @@ impl TimelineMatcher<'_> {
                 newest.and_then(|newest| newest.map(|last| self.match_timeline(timeline, last)).transpose());
             let matched = match outcome {
                 Ok(Some(matched)) => matched,
-                // The timeline has no segments, but another member may be writing its first one. Unless it has full
-                // backups, treat its number as unused, so that both members compete for the same segment instead of
-                // starting two timelines.
+                // The timeline has no segments, but another member may be writing its first one. Unless the timeline
+                // has full backups, treat its number as unused, so that both members compete for the same segment
+                // instead of starting two timelines.
                 Ok(None) => {
                     let has_full_backups = !self.archive.full_backup_numbers(timeline)?.is_empty();
                     next_timeline = next_timeline.max(timeline + u64::from(has_full_backups));
@@ -181,15 +185,15 @@ impl TimelineMatcher<'_> {
             (None, Some(key)) if self.archive.key_id().is_none() => return Err(Error::MissingKey(key)),
             (None, _) => Continuation::NewTimeline { timeline: next_timeline, ancestor },
         };
-        // Wait for a read barrier, so that a member that is partitioned or has just joined does not record its stale
-        // state as current.
+        // Catch up with the leader first, so that a member that is partitioned or has just joined does not back up its
+        // stale state as current.
         self.recorder.catch_up()?;
         Ok(continuation)
     }
 
     /// Checks whether an unreadable timeline may belong to this cluster. If so, the member must wait, because starting
-    /// a new timeline would split the cluster's history. A member without a recorded timeline suspects only the newest
-    /// one. `age` is the number of newer timelines.
+    /// a new timeline would split the cluster's history. A member that has not persisted which timeline it uses
+    /// suspects only the newest one. `age` is the number of newer timelines.
     fn may_be_local(&self, timeline: u64, age: usize) -> bool {
         let is_replaced = self.lineage.replaces.iter().any(|end| end.timeline == timeline);
         self.recorded_timeline
@@ -208,8 +212,8 @@ impl TimelineMatcher<'_> {
     }
 
     /// Compares a timeline with this member's history, based on its last intact segment up to number `newest`. Returns
-    /// that segment, renumbered as `newest`, with the verdict. Returns `None` if the timeline ends in a newer format,
-    /// or in more than `MAX_DAMAGED` damaged segments, or has no intact segment.
+    /// that segment, renumbered as `newest`, and how well the timeline matches. Returns `None` if the timeline ends in
+    /// a newer format, or in too many damaged segments, or has no intact segment.
     fn match_timeline(&self, timeline: u64, newest: u64) -> Result<Option<(Segment, TimelineMatch)>, Error> {
         for number in (newest.saturating_sub(MAX_DAMAGED)..=newest).rev() {
             let fetched = match self.archive.fetch_segment(timeline, number) {
@@ -225,7 +229,7 @@ impl TimelineMatcher<'_> {
             let head = fetched.segment.clone();
             let has_damaged_end = number < newest;
             let verdict = match self.adjust_for_copies(&head, self.match_head(fetched)?) {
-                // The newest segments are damaged, so the next segment must follow them and start a new run.
+                // The timeline's newest segments are damaged, so it can be continued only after a gap.
                 TimelineMatch::Proven if has_damaged_end => TimelineMatch::Possible,
                 verdict => verdict,
             };
@@ -243,8 +247,9 @@ impl TimelineMatcher<'_> {
         Ok(None)
     }
 
-    /// Adjusts a verdict if this member's data directory is a copy, or if a copy started the timeline. A copy and its
-    /// original have the same authors and effects, so only their persisted backup state distinguishes them.
+    /// Adjusts `verdict`, the result of matching a timeline against this member's history, if this member's data
+    /// directory is a copy or if a copy started the timeline. A copy and its original have the same IDs and data, so
+    /// only their persisted backup state distinguishes them.
     fn adjust_for_copies(&self, head: &Segment, verdict: TimelineMatch) -> TimelineMatch {
         let is_newer_than_recorded = self.recorded_timeline < Some(head.timeline);
         let is_started_by_copy =
@@ -255,7 +260,8 @@ impl TimelineMatcher<'_> {
             // This member is the original, and a copy of its data directory started the timeline.
             _ if is_original && is_started_by_copy => TimelineMatch::Foreign,
             _ if !self.lineage.is_copy => verdict,
-            // The whole cluster was copied, and another member of the copy has already started the timeline.
+            // All data directories of the cluster were copied, and another member of the copied cluster has already
+            // started this timeline, so this member may continue it.
             _ if is_started_by_copy && head.header.author != self.recorder.host.author() => verdict,
             TimelineMatch::Proven => {
                 self.recorder.buffer.mark_saved_through(head.header.end.index);
@@ -277,9 +283,9 @@ impl TimelineMatcher<'_> {
         let is_known_author = is_author_in_cluster.is_some();
         let buffer = &self.recorder.buffer;
         let end = head.header.end;
-        // A segment that ends beyond this member's applied index may only mean that the member lags. The read barrier
-        // starts after the segment was read, so it delivers every entry that this cluster can have saved there. A
-        // segment that is still ahead after that belongs to another cluster.
+        // A segment that ends beyond this member's applied index may only mean that the member lags, so catch up with
+        // the leader. That happens after the segment was read, so it delivers every entry that this cluster can have
+        // saved there. A segment that is still ahead after that belongs to another cluster.
         let is_ahead = end.index > buffer.end().index && end.index > self.recorder.catch_up()?;
         // This member's revision exceeds the segment's by more than writes can explain, so a forced recovery has bumped
         // it. The members that the recovery left behind may still be writing to that timeline.
@@ -293,7 +299,8 @@ impl TimelineMatcher<'_> {
         let buffered = buffer.snapshot();
         let start = buffered.start;
         let local = buffered.entries_from(end.index).next().map(|(after, _)| after);
-        // Release the snapshot, so that it does not keep entries in memory while segments are downloaded.
+        // Release the snapshot of the entry buffer, so that it does not keep entries in memory while segments are
+        // downloaded.
         drop(buffered);
         let is_buffered = start.is_same_entry(&end) || local.is_some_and(|local| local.is_same_entry(&end));
         let is_earlier = end.index < start.index && end.term <= start.term && end.revision <= start.revision;
@@ -301,18 +308,20 @@ impl TimelineMatcher<'_> {
             return Ok(TimelineMatch::Foreign);
         }
         if head.key.as_ref().is_some_and(|key| !self.archive.has_key(key)) {
-            // This cluster has already saved these entries, so they must not count as this member's backlog.
+            // This member lacks the key to the timeline's newest segment, but a peer wrote it, so the buffered entries
+            // up to its end count as backed up.
             if is_known_author && is_buffered {
                 buffer.mark_saved_through(end.index);
             }
             return Ok(TimelineMatch::Locked);
         }
-        // A restore with a key rejects unencrypted objects, so the first encrypted segment must start a new run, which
-        // gets its own full backup.
+        // A restore with a key rejects unencrypted objects, so the first encrypted segment must be marked as following
+        // a gap, which triggers a new full backup.
         let starts_encryption = head.key.is_none() && self.archive.key_id().is_some();
         // A replacement member has never had contact with the member that it replaced, and compaction may have removed
-        // the effects to compare. The author's removal shows a common past, but not that its last entries are part of
-        // this history. So it makes a match possible, but never proves one.
+        // the changes to compare. If this cluster has removed the member that wrote the segment, they have a common
+        // past, but that member's last entries may not be part of this cluster's history. So the removal makes a match
+        // possible, but never proves one.
         let is_by_removed_member =
             head.header.author.is_some_and(|author| self.recorder.host.has_removed(author));
         let effects = self.compare_effects(fetched)?;
@@ -325,8 +334,8 @@ impl TimelineMatcher<'_> {
         })
     }
 
-    /// Walks back from a segment to the newest effects that this member also has, in its entry buffer or else in its
-    /// store, and compares them.
+    /// Walks back from a segment to the newest backed-up changes that this member also has, in its buffer of recently
+    /// applied entries or else in its store, and compares them.
     fn compare_effects(&self, fetched: FetchedSegment) -> Result<EffectComparison, Error> {
         let head = fetched.segment.clone();
         let archive = if head.key.is_some() { self.archive.clone() } else { self.archive.without_keys() };
@@ -338,8 +347,8 @@ impl TimelineMatcher<'_> {
                 Ok(read) => read,
                 Err(error) => return Ok(error.into_defect().map(|_| EffectComparison::Unknown)?),
             };
-            // Take the snapshot after the download, so that a slow target does not keep entries in memory that the
-            // buffer has dropped.
+            // Take the snapshot of the entry buffer only after downloading the segment, so that a slow download does
+            // not keep entries in memory that the buffer has dropped.
             let buffered = self.recorder.buffer.snapshot();
             let (earlier, common) =
                 entries.split_at(entries.partition_point(|(after, _)| after.index <= buffered.start.index));

@@ -39,7 +39,8 @@ impl UnsavedFile {
         Self { path: directory.join(FILE), incarnation }
     }
 
-    /// Writes the buffered entries to the file. Returns `false`, without writing, if there are none.
+    /// Writes the buffered entries, which are not yet in the backup, to a local file for the next startup. Returns
+    /// `false`, without writing, if there are none.
     pub(super) fn save(&self, buffer: &EntryBuffer) -> io::Result<bool> {
         let buffered = buffer.snapshot();
         let start = buffered.start;
@@ -57,7 +58,8 @@ impl UnsavedFile {
         written.map(|()| true).inspect_err(|_| self.remove())
     }
 
-    /// Loads the file's entries into a newly created buffer, and deletes the file.
+    /// Loads the entries that were not yet backed up at the last shutdown into a newly created buffer, and deletes
+    /// their file.
     pub(super) fn load_into(&self, buffer: &EntryBuffer) {
         match fs::read(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return,
@@ -78,7 +80,8 @@ impl UnsavedFile {
         self.remove();
     }
 
-    /// Deletes the file if it exists. Also called at startup if the member no longer has a backup configured.
+    /// Deletes the file of entries that were not yet backed up, if it exists. This is also done at startup if the
+    /// member no longer has a backup configured.
     pub fn remove(&self) {
         if let Some(error) =
             fs::remove_file(&self.path).err().filter(|error| error.kind() != ErrorKind::NotFound)

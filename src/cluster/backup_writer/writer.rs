@@ -20,15 +20,15 @@ use crate::state::mvcc::Reader;
 
 /// Maximum interval between segments while clients are writing.
 const SAVE_INTERVAL: Duration = Duration::from_secs(3);
-/// Interval between empty segments while the cluster is idle. They show a restore that nothing changed, as opposed to
-/// the backup having stopped.
+/// Interval between empty segments while the cluster is idle. They let a restore distinguish a period without writes
+/// from one in which the backup had stopped.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// How often a member with unsaved entries polls the target while it is not the writer. It takes over when two
-/// consecutive polls show no progress, so within twice this interval.
+/// How often a member with entries that are not yet backed up polls the backup target while another member is the
+/// writer. It takes over when two consecutive polls find the same newest segment, so within twice this interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(90);
-/// A member whose data directory looks like a copy starts its own timeline only after this many polls without progress.
-/// If the member was merely moved, its peers continue the old timeline before then.
+/// A member whose data directory looks like a copy starts its own timeline only after this many polls of the backup
+/// have found no new segment. If the member was merely moved, its peers continue the old timeline before then.
 const STALLS_FOR_COPY: u32 = 3;
 const MAX_SEGMENT_BYTES: usize = 8 << 20;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ pub(crate) struct SegmentWriter {
     retention: Duration,
     segment_bytes: usize,
     phase: Phase,
-    /// After a failure, `step` does nothing before this uptime.
+    /// After a failure, the backup writer pauses until this uptime.
     not_before: Duration,
     last_rejection: Option<Rejection>,
     backup_state: Option<BackupState>,
@@ -66,7 +66,8 @@ struct Rejection {
     since: Duration,
 }
 
-/// The newest segment that this member knows of. Used to advance the timeline's running time.
+/// The newest segment that this member knows of, and since when. The uptime elapsed since then advances the clock on
+/// which the backup's retention period is measured.
 #[derive(Default)]
 struct KnownHead {
     digest: String,
@@ -77,8 +78,8 @@ struct KnownHead {
 enum Phase {
     /// This member has not yet verified that the target lets only one writer create an object.
     Untested,
-    /// Another member is writing, or this member does not know where the next segment belongs. A leader leaves this
-    /// phase immediately, unless its data directory is a copy.
+    /// This member polls the backup target, because another member is writing or it does not yet know where the next
+    /// segment belongs. A leader leaves this phase immediately, unless its data directory is a copy.
     Polling(Option<PollResult>),
     /// This member writes the segments, until a write fails or another member creates a segment first.
     Writing { head: Segment, saved_at: Duration },
@@ -89,16 +90,17 @@ struct PollResult {
     at: Duration,
     continuation: Continuation,
     has_unsaved: bool,
-    /// Number of consecutive earlier polls that had the same result.
+    /// Number of consecutive earlier polls of the backup target that had the same result, meaning that the backup made
+    /// no progress.
     stalls: u32,
 }
 
-/// The restore point up to which `SegmentWriter::save` writes segments.
+/// The restore point up to which the buffered entries are to be written as segments.
 #[derive(Clone, Copy)]
 struct Goal {
     point: RestorePoint,
-    /// Whether a read barrier confirmed that `point` was the latest state at its timestamp, and the clock was reliable.
-    /// Determines whether an empty segment gets a reliable timestamp.
+    /// Whether a linearizable read confirmed that this restore point was the cluster's latest state at its timestamp,
+    /// and the clock was reliable. Only then does a segment without entries get a reliable timestamp.
     is_confirmed: bool,
 }
 
@@ -176,8 +178,8 @@ impl SegmentWriter {
         if self.recorder.host.has_diverged() {
             return self.maintenance.resign();
         }
-        // If the work fails, the segment may or may not exist, and peers may have continued the change log. The member
-        // must then poll the target again.
+        // If `work` fails, the segment that it was writing may or may not exist, and peers may have continued the
+        // change log. The member must then poll the backup target again.
         let after_failure = match self.phase {
             Phase::Untested => Phase::Untested,
             _ => Phase::Polling(None),
@@ -185,7 +187,8 @@ impl SegmentWriter {
         let phase = std::mem::replace(&mut self.phase, after_failure);
         match work(self, phase) {
             Ok(phase) => self.phase = phase,
-            // Another member created the segment first.
+            // Another member created the next segment first. That is not a failure, and this member goes back to
+            // polling the backup.
             Err(Error::Archive(backup::Error::Exists(_))) => {}
             Err(Error::Consensus(error)) => {
                 tracing::debug!(%error, "the backup is waiting for the other members");
@@ -263,8 +266,9 @@ impl SegmentWriter {
     }
 
     fn take_over(&mut self, continuation: Continuation) -> Result<Phase, Error> {
-        // Buffered entries are committed, so even a member without a leader may save them. An empty segment or the
-        // start of a new run asserts that its state is current, which requires a read barrier.
+        // Buffered entries are committed, so even a member without a leader may save them. A segment that is empty,
+        // follows a gap or starts a timeline asserts that this member's state is current, so the member must first
+        // catch up with the leader.
         let has_entries = continuation.head().is_some() && self.recorder.buffer.has_unsaved();
         let goal = if has_entries { self.buffered_goal() } else { self.confirmed_goal()? };
         let saved_at = self.uptime();
@@ -274,7 +278,8 @@ impl SegmentWriter {
     fn write(&mut self, mut head: Segment, mut saved_at: Duration) -> Result<Phase, Error> {
         let buffer = &self.recorder.buffer;
         let now = self.uptime();
-        // Save early during a burst of writes, which could overflow the buffer before the next interval.
+        // Save a segment early during a burst of writes, which could overflow the entry buffer before the next regular
+        // save.
         let is_filling = buffer.bytes() >= self.segment_bytes / 2;
         let goal = if buffer.has_unsaved() {
             (is_filling || now >= saved_at + SAVE_INTERVAL).then(|| self.buffered_goal())
@@ -318,7 +323,8 @@ impl SegmentWriter {
         Goal { point: self.recorder.buffer.end(), is_confirmed: false }
     }
 
-    /// Returns a goal for the cluster's current state, confirmed by a read barrier.
+    /// Catches up with the leader, as a linearizable read does, and returns the cluster's current state as the point up
+    /// to which segments are to be written.
     fn confirmed_goal(&self) -> Result<Goal, Error> {
         let now = self.recorder.now();
         self.recorder.catch_up()?;
@@ -370,8 +376,9 @@ impl SegmentWriter {
         }
     }
 
-    /// Returns the timeline's current running time: that of `newest` plus the uptime since this member learned of it.
-    /// `newest` must be the segment that was last passed to `record_head`.
+    /// Returns the current time on the clock that measures the backup's retention period: the time recorded in
+    /// `newest`, plus the uptime since this member learned of that segment. `newest` must be the segment that was last
+    /// passed to `record_head`.
     fn running_time(&self, newest: &Segment) -> i64 {
         let elapsed = self.uptime().saturating_sub(self.known_head.since);
         newest.running_time().saturating_add(micros(elapsed))
@@ -390,8 +397,9 @@ impl SegmentWriter {
             }
             let started = self.uptime();
             let buffered = self.recorder.buffer.snapshot();
-            // Continue the current run only if the buffer starts where the change log ends. If it does not, entries
-            // were lost in between, and this segment starts a new run.
+            // The new segment directly continues the previous one only if the entry buffer starts where the change log
+            // ends. If it does not, entries were lost in between, and the segment starts a new run (a sequence of
+            // segments without missing entries).
             let adjacent_head =
                 continuation.head().filter(|head| head.header.end.index == buffered.start.index);
             let run = adjacent_head.map_or(number, |head| head.header.run);

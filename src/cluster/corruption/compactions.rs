@@ -1,5 +1,5 @@
 //! The corruption check after compactions. A compaction hashes the data that it scans anyway, so the leader only has to
-//! collect these hashes. In a mixed cluster, every Decklog member does so.
+//! collect these hashes. In a mixed etcd/Decklog cluster, every Decklog member does so.
 //!
 //! If the hashes differ, a comparison of the current data decides. They can differ without any corruption, if the
 //! compaction left no keys and a member has not applied it yet.
@@ -14,11 +14,11 @@ use super::route::HashCallError;
 use super::{CheckTrigger, CorruptionChecks, DataDiffers};
 use crate::state::mvcc::HashKv;
 
-/// The state of the check for one compaction.
+/// The state of the corruption check for one compaction.
 struct CompactionCheck {
     local_hash: HashKv,
-    /// IDs of the members that need no further request for this compaction. A member that has not kept the compaction's
-    /// hash reads all its data for each request.
+    /// IDs of the members that need no further hash request for this compaction. A member that has not kept the
+    /// compaction's hash reads all its data for each request.
     done: BTreeSet<u64>,
 }
 
@@ -44,9 +44,9 @@ impl CorruptionChecks {
         if !self.is_mixed() {
             return Some(newest);
         }
-        // In a mixed cluster, compare the previous compaction. If etcd has not kept the hash of its newest compaction,
-        // it reads all its data and applies no writes meanwhile. For an earlier compaction, it returns the kept hash or
-        // an error.
+        // In a mixed etcd/Decklog cluster, compare the hashes of the previous compaction. If etcd has not kept the hash
+        // of its newest compaction, it reads all its data and applies no writes meanwhile. For an earlier compaction,
+        // it returns the kept hash or an error.
         let (reader, previous) = (self.reader.clone(), newest.compacted.0);
         if previous <= 0 {
             return None;
@@ -61,8 +61,8 @@ impl CorruptionChecks {
         if peers.is_empty() {
             return Ok(());
         }
-        // If the tables differ, no member is marked as done, so the next check raises the alarm again if it was
-        // disarmed.
+        // If leases, users or roles differ, no member is marked as checked, so the next check raises the CORRUPT alarm
+        // again if it was disarmed.
         if !self.check_tables(CheckTrigger::Compaction).await? {
             return Ok(());
         }
@@ -87,8 +87,8 @@ impl CorruptionChecks {
             let members: Vec<_> = different.iter().map(|member| format!("{member:x}")).collect();
             let members = members.join(",");
             if self.is_standby() && 2 * different.len() <= self.peers_to_compare().len() {
-                // Only a majority of the voters can outvote a standby, so comparing their current data could not change
-                // anything.
+                // A standby (a permanent learner) counts as corrupt only if a majority of the voters differs from it.
+                // Fewer differ here, so comparing their current data could not change anything.
                 tracing::warn!(
                     revision,
                     members,
@@ -98,9 +98,9 @@ impl CorruptionChecks {
                 return Ok(());
             }
             tracing::warn!(revision, members, "compaction hashes differ: comparing the current data");
-            // Members that still differ are not marked as done, so the next check raises the alarm again if it was
-            // disarmed. A standby raises no alarm, so it makes the voters hash all their data at most once per
-            // compaction.
+            // Members that still differ are not marked as checked, so the next check raises the CORRUPT alarm again if
+            // it was disarmed. A standby (a permanent learner) raises no alarm, so it makes the voters hash all their
+            // data at most once per compaction.
             if self.check(CheckTrigger::Compaction, || ()).await? || self.is_standby() {
                 check.done.extend(different);
             }

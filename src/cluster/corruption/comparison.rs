@@ -15,8 +15,8 @@ use crate::pipeline::consensus::ConsensusError;
 use crate::state::mvcc::{self, HashKv};
 use crate::wire::etcdserverpb::Member;
 
-/// Maximum number of attempts at a comparison. A concurrent compaction can make the hashes incomparable, and the
-/// comparison is then repeated.
+/// Maximum number of attempts at comparing the members' hashes. A concurrent compaction can make the hashes
+/// incomparable, and the comparison is then repeated.
 const ATTEMPTS: u32 = 3;
 
 /// Why the members' data could not be compared.
@@ -42,14 +42,14 @@ pub(super) enum Vote {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum VoteResult {
-    /// All votes are the same.
+    /// All compared members reported the same hash.
     Equal,
     /// These members differ from a majority of all members.
     Outvoted(Vec<MemberId>),
     NoMajority,
 }
 
-/// The data that the members vote on.
+/// The data whose hashes the members compare.
 #[derive(Clone, Copy)]
 pub(super) enum Subject {
     /// The keys. Holds this member's hash of them.
@@ -69,17 +69,18 @@ impl Subject {
 
 pub(super) struct Comparison {
     pub subject: Subject,
-    /// The vote of each compared member, including this one.
+    /// The vote (reported hash) of each compared member, including this one.
     pub votes: BTreeMap<MemberId, Vote>,
-    /// The ID of each member that has no vote, and the reason, formatted for log output.
+    /// The ID of each member that provided no comparable hash, and why it did not, formatted for log output.
     pub skipped: Vec<String>,
-    /// This member's ID, if it is a standby. A standby can be outvoted, but never counts towards a majority.
+    /// This member's ID, if it is a standby (a permanent learner). A standby can be found to differ from the majority,
+    /// but never counts towards a majority.
     standby: Option<MemberId>,
 }
 
 impl Comparison {
-    /// Counts the votes. As in etcd, the total that a majority is measured against includes learners and members
-    /// without a vote.
+    /// Counts the votes, which are the hashes that the members reported. As in etcd, the total that a majority is
+    /// measured against includes learners and members without a vote.
     pub fn result(&self) -> VoteResult {
         if self.votes.values().min() == self.votes.values().max() {
             return VoteResult::Equal;
@@ -119,7 +120,7 @@ impl fmt::Display for Comparison {
 }
 
 impl CorruptionChecks {
-    /// Creates a comparison that holds only this member's vote.
+    /// Creates a comparison that holds only this member's vote (its hash).
     pub(super) fn new_comparison(&self, subject: Subject, local_vote: Vote) -> Comparison {
         let (votes, standby) =
             (BTreeMap::from([(self.local_id, local_vote)]), self.is_standby().then_some(self.local_id));
@@ -171,7 +172,7 @@ impl CorruptionChecks {
             }
             responses.push((MemberId(member.id), response));
         }
-        // After the barrier, this member has applied every entry that any of the responses reflects.
+        // After this read barrier, this member has applied every entry that any of the peers' hash responses reflects.
         self.consensus.read_barrier().await?;
         let mut comparison = self.new_comparison(Subject::Keys(local_hash), Vote::Hash(local_hash.hash));
         for (member, response) in responses {

@@ -30,8 +30,8 @@ pub(crate) const MEMBER_HEADER: HeaderName = HeaderName::from_static("decklog-me
 pub(crate) const MAX_BODY_BYTES: usize = 16 << 10;
 pub(crate) const FUTURE_REVISION: &str = "mvcc: required revision is a future revision";
 
-/// How many times a request is retried if the member has not reached the revision yet. It is usually only slightly
-/// behind.
+/// How many times a hash request is retried if the member has not reached the requested revision yet. It is usually
+/// only slightly behind.
 const RETRIES: u32 = 5;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of characters of an error response that appear in log output.
@@ -133,7 +133,7 @@ pub(super) async fn request_checksums(
 }
 
 /// Sends `request` to the member's peer URLs in order until one responds, and returns the response body. Retries while
-/// the member has not reached the revision.
+/// the member has not reached the requested revision.
 async fn exchange(
     cluster: ClusterId,
     member: &Member,

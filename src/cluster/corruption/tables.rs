@@ -38,9 +38,9 @@ impl CorruptionChecks {
             return Ok(true);
         };
         let (comparison, has_earlier_release) = self.compare_tables(trigger, index, local).await;
-        // If votes are missing and there is no majority, only log the difference. An alarm would halt an upgrade
-        // halfway, and would not identify a member to replace. At startup, this exception applies only if a peer runs
-        // an older release, because a starting member can stop and wait instead of raising an alarm.
+        // If some members sent no checksums and no majority agrees, only log the difference. An alarm would halt an
+        // upgrade halfway, and would not identify a member to replace. At startup, this exception applies only if a
+        // peer runs an older release, because a starting member can stop and wait instead of raising an alarm.
         let lacks_votes =
             has_earlier_release || trigger != CheckTrigger::Startup && !comparison.skipped.is_empty();
         if lacks_votes && comparison.result() == VoteResult::NoMajority {
@@ -57,8 +57,8 @@ impl CorruptionChecks {
         Ok(true)
     }
 
-    /// Collects the peers' table checksums as of entry `index`. The returned flag is true if a peer runs an older
-    /// release that has no such checksums.
+    /// Collects the peers' checksums of leases, users and roles as of entry `index`. The returned flag is true if a
+    /// peer runs an older release that has no such checksums.
     async fn compare_tables(
         &self,
         trigger: CheckTrigger,

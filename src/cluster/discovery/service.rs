@@ -25,7 +25,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
-/// Why a request has failed.
+/// Why a request to the discovery service has failed.
 enum Failure {
     /// A later request may succeed.
     Retryable(String),

@@ -48,7 +48,8 @@ pub fn validated(change: Change) -> Result<Change, Status> {
     })
 }
 
-/// Checks that etcd can parse the peer URLs in a change. In a mixed cluster, other URLs would harm the etcd members.
+/// Checks that etcd can parse the peer URLs in a change. In a mixed etcd/Decklog cluster, other URLs would harm the
+/// etcd members.
 ///
 /// # Errors
 /// `MemberBadURLs`.

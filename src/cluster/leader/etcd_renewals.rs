@@ -25,8 +25,9 @@ impl LastConfirmation {
         *last = last.max(Some((term, started_at)));
     }
 
-    /// Returns whether the last barrier still covers a renewal at `now`. `extension` is the time that a new leader adds
-    /// to all leases. Only half of it is used, because the next leader may have a different clock or election timeout.
+    /// Returns whether the last read barrier is recent enough to confirm leadership for a lease renewal at `now`.
+    /// `extension` is the time that a new leader adds to all leases. Only half of it is used, because the next leader
+    /// may have a different clock or election timeout.
     fn covers(&self, term: Term, now: Instant, extension: Duration) -> bool {
         self.0
             .lock()

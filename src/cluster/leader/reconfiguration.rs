@@ -41,7 +41,7 @@ pub fn check(
     let connected = voters().filter(|member| connection(MemberId(member.id)).counts_for_quorum()).count();
     match &change.kind {
         Some(Change::Add(added)) => {
-            // Adding the second voter is exempt from the check, or a single-member cluster could never grow.
+            // Adding the second voter is exempt from the quorum check, or a single-member cluster could never grow.
             let is_second_voter = voter_count == 1 && started == 1;
             if !added.is_learner && !is_second_voter && started < quorum(voter_count + 1) {
                 return Err(ClientError::MemberNotEnoughStarted);
@@ -52,7 +52,7 @@ pub fn check(
             }
         }
         Some(Change::Promote(_)) => {
-            // The learner is in sync, so it has started.
+            // The learner to be promoted is in sync, so it counts as started.
             if started + 1 < quorum(voter_count + 1) {
                 return Err(ClientError::MemberNotEnoughStarted);
             }

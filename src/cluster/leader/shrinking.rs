@@ -24,8 +24,8 @@ impl Leader {
         loop {
             ticks.tick().await;
             let status = self.consensus.status();
-            // Followers are measured against the commit index of the previous check, so a new leader can act only from
-            // its second check on.
+            // A follower counts as in sync if it has reached the commit index of the previous periodic check, so a new
+            // leader can act only from its second check on.
             let prev_commit =
                 std::mem::replace(&mut committed, status.is_leader.then_some(status.committed.index));
             let Some(prev_commit) = prev_commit.filter(|_| status.is_leader) else { continue };
@@ -47,7 +47,7 @@ impl Leader {
     /// briefly. A remaining voter counts as in sync if it has the entry at `min_index`.
     async fn remove_excess_members(&self, min_index: LogIndex) -> Result<(), Status> {
         while self.has_excess_members() {
-            // A new leader may not have applied the latest desired size yet, so pass a read barrier first.
+            // A new leader may not have applied the latest desired cluster size yet, so pass a read barrier first.
             self.confirm_leadership(self.leader_term()?).await?;
             let members = self.members.now();
             let size = members.wanted_size();

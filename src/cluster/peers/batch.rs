@@ -16,7 +16,7 @@ pub(super) enum DropReason {
     Bad(#[from] BadMessage),
 }
 
-/// The result of checking a batch.
+/// The result of checking a batch of raft messages from a peer.
 #[derive(Debug, Default)]
 pub(super) struct CheckedBatch {
     pub messages: Vec<Message>,

@@ -1,7 +1,7 @@
-//! Filters *callers*, the peers that connect to this member, under `--initial-cluster-state=auto`. In that mode, the
-//! startup decision (`cluster::start`), which keeps running while the member serves, evaluates callers and refusals.
-//! The links only collect the callers' URLs for it, and reject an unknown peer until the decision has found that it
-//! shares this member's history.
+//! Filters *callers*, the peers that connect to this member, under `--initial-cluster-state=auto`. In that mode,
+//! `cluster::start` decides which cluster this member belongs to. It keeps running while the member serves, and
+//! evaluates callers and connection refusals. The links only collect the callers' URLs for it, and reject a peer
+//! outside the member list until `cluster::start` has found that it shares this member's history.
 
 use std::collections::BTreeSet;
 
@@ -20,20 +20,21 @@ impl Peers {
         self.0.callers.lock().get_or_insert_default().trusted = trusted;
     }
 
-    /// Returns and clears the peer URLs of the callers that were refused.
+    /// Returns and clears the peer URLs of the peers whose connections this member has refused.
     pub(crate) fn take_callers(&self) -> BTreeSet<String> {
         self.0.callers.lock().as_mut().map(|callers| std::mem::take(&mut callers.refused)).unwrap_or_default()
     }
 
-    /// Returns whether the links ignore refusals such as "removed", because the startup decision in auto mode detects
-    /// these conditions. That does not apply in a mixed cluster: etcd serves no report to the decision, so only its
-    /// refusals reveal a removal.
+    /// Returns whether peer errors such as "removed" are ignored. Under `--initial-cluster-state=auto`,
+    /// `cluster::start` detects these conditions from the state that peers report. That does not apply in a mixed
+    /// etcd/Decklog cluster: etcd serves no such report, so only its errors reveal a removal.
     pub(super) fn leaves_refusals_to_decision(&self) -> bool {
         self.0.callers.lock().is_some() && self.0.tables.members.now().mixed().is_none()
     }
 
-    /// Returns whether to reject `caller` because it is neither a member nor trusted by the startup decision. A member
-    /// without data rejects nobody, because it has nothing to lose and does not know the leader yet.
+    /// Returns whether to reject `caller` because it is neither a member nor a peer that `cluster::start` has found to
+    /// share this member's history. A member without data rejects nobody, because it has nothing to lose and does not
+    /// know the leader yet.
     pub(super) fn distrusts(&self, caller: MemberId) -> bool {
         let members = self.0.tables.members.now();
         members.contains(self.0.member)

@@ -1,4 +1,5 @@
-//! etcd's peer protocol, for mixed clusters. Decklog members still use their own protocol with each other.
+//! etcd's peer protocol, for mixed clusters, which have both etcd and Decklog members. Decklog members still use their
+//! own protocol with each other.
 //!
 //! While the cluster is mixed, a link first checks whether its peer runs etcd or Decklog. For etcd, the link runs a
 //! `Session` until the connection fails. As in etcd, each side receives on two streams that it has dialled. If a peer
@@ -66,12 +67,12 @@ pub(super) struct EtcdMembers {
     has_joined: bool,
     /// Path of the file that holds a snapshot from etcd until it is converted.
     snapshot_file: PathBuf,
-    /// Back-off after a failed snapshot from etcd. Only a standby uses it.
+    /// Back-off after a failed snapshot from etcd. Only a standby (a permanent learner) uses it.
     snapshot_pause: SnapshotPause,
     versions: EtcdVersions,
     v2_data: V2DataMark,
-    /// The last member whose etcd version was rejected, and the reason. Behind a mutex, because each link has its own
-    /// task.
+    /// The last member whose etcd version was rejected, and why it was rejected. Behind a mutex, because each link has
+    /// its own task.
     unsupported: Mutex<Option<(MemberId, String)>>,
     request_budget: RequestBudget,
     confirmation: LastConfirmation,
@@ -109,7 +110,8 @@ impl Peers {
         self.session(member).is_some()
     }
 
-    /// Returns the reason and the remedy if this standby cannot replicate from the etcd members.
+    /// Returns why this standby (a permanent learner) cannot replicate from the etcd members, and how to fix that.
+    /// Returns `None` if no obstacle is known.
     pub(crate) fn unmet_etcd_requirement(&self, consensus: &Handle) -> Option<String> {
         if self.only_follows_etcd() && !self.0.etcd.sessions.lock().is_empty() {
             return Some(
@@ -125,7 +127,8 @@ impl Peers {
         is_refused.then(|| format!("member {:x} {why}", member.0))
     }
 
-    /// Records the result of a member's version check for `unmet_etcd_requirement`.
+    /// Records whether an etcd member's version is supported, so that `unmet_etcd_requirement` can report an
+    /// unsupported one.
     fn record_version_check(&self, member: MemberId, versions: &ReportedVersions) {
         let (refusal, mut unsupported) = (self.version_refusal(versions), self.0.etcd.unsupported.lock());
         unsupported.take_if(|(earlier, _)| *earlier == member);
@@ -137,7 +140,7 @@ impl Peers {
     }
 
     /// Returns whether any peer may run etcd. A joining member assumes so until the leader's data tells it whether the
-    /// cluster is mixed.
+    /// cluster has etcd members.
     pub(super) fn may_have_etcd_peers(&self) -> bool {
         let members = self.0.tables.members.now();
         members.mixed().is_some() || self.0.etcd.has_joined && members.voters().is_empty()
@@ -201,8 +204,8 @@ impl Peers {
     }
 
     fn version_refusal(&self, ReportedVersions { server, cluster }: &ReportedVersions) -> Option<String> {
-        // Either member may still be replaying entries from before an upgrade, so the higher of the two cluster
-        // versions is the current one.
+        // This member or its etcd peer may still be replaying entries from before an upgrade, so the higher of the two
+        // cluster versions is the current one.
         let members = self.0.tables.members.now();
         let known = members.mixed().into_iter().chain(cluster.as_deref());
         let cluster = known.filter_map(etcd_cluster_version).max();

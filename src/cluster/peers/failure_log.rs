@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Number of distinct failures after which new ones are logged only once per `PAUSE`. An unrelated server at a peer URL
-/// may respond differently each time.
+/// Number of distinct connection failures after which new ones are logged only once per minute. An unrelated server at
+/// a peer URL may respond differently each time.
 const MAX_KINDS: usize = 16;
 const PAUSE: Duration = Duration::from_secs(60);
 

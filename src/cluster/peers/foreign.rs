@@ -7,8 +7,8 @@ use tokio::time::timeout;
 use super::frames::{FrameReader, PREFACE, write_all};
 use crate::net::{SharedStream, Target, Tls, WireProtocol};
 
-/// How long a probe waits for a response to the preface. A Decklog member stays silent, while other servers reject the
-/// preface within this time.
+/// How long a probe waits for a response to the preface (the first bytes of Decklog's peer protocol). A Decklog member
+/// stays silent, while other servers reject the preface within this time.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of response bytes that an error message quotes.
 const MAX_SHOWN_BYTES: usize = 40;

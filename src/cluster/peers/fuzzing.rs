@@ -10,7 +10,8 @@ use crate::net::SharedStream;
 use crate::pipeline::consensus::Message;
 use crate::wire::peer as pb;
 
-/// Encodes a hello and message batches, as a member sends them on a new connection after `PREFACE`.
+/// Encodes a hello (the handshake message) and message batches, as a member sends them on a new connection after
+/// `PREFACE`.
 pub fn encode(hello: &pb::Hello, batches: &[pb::MessageBatch]) -> Vec<u8> {
     let mut frames = Vec::new();
     put_frame(hello, &mut frames);

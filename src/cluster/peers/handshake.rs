@@ -32,8 +32,8 @@ impl Peers {
         let stream = SharedStream::from(stream);
         let exchange = async {
             let mut frames = FrameReader::new(MAX_ACK_BYTES);
-            // Send the preface and the hello in one write, because a server that is not Decklog may close the
-            // connection right after the preface.
+            // Send the protocol preface and the hello message in one write, because a server that is not Decklog may
+            // close the connection right after the preface.
             let mut greeting = PREFACE.to_vec();
             put_frame(&self.hello(member), &mut greeting);
             write_all(&stream, &greeting).await.map_err(broken)?;
@@ -55,8 +55,8 @@ pub(super) fn broken(error: io::Error) -> Status {
     Status::unavailable(error.to_string())
 }
 
-/// Returns the `sent_at` that a peer's acknowledgement echoes, or 0 for a plain keepalive. Fails if the peer sent a
-/// refusal or the connection is closed.
+/// Returns the send timestamp that a peer's acknowledgement echoes, or 0 for a plain keepalive. Fails if the peer sent
+/// a refusal or the connection is closed.
 pub(super) fn parse_ack(ack: io::Result<Option<pb::Heard>>) -> Result<u64, Status> {
     match ack.map_err(broken)? {
         None => Err(Status::unavailable("the member closed the connection")),

@@ -24,14 +24,14 @@ use crate::wire::peer as pb;
 /// Timeout for the hello, the first message on a connection, in which the peer identifies itself.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_HELLO_BYTES: usize = 64 << 10;
-/// How often an inbound connection is checked. If data has arrived since the last check but no echo was sent, the
-/// sender gets a keepalive, so that it does not time out during a long message.
+/// How often an inbound connection is checked. If data has arrived since the last check but no batch was acknowledged,
+/// the sender gets a keepalive, so that it does not time out during a long message.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The connection is closed after more than this many consecutive checks without data. A live member sends something
-/// every second.
+/// An inbound connection is closed if more than this many consecutive checks, one per second, find that no data has
+/// arrived. A live member sends something every second.
 const MAX_SILENT_CHECKS: u32 = 10;
-/// The reading thread counts as blocked after this many intervals without a check. The total is well below the time
-/// that the sender waits for an echo.
+/// The thread that reads a peer's messages counts as blocked after missing this many of its once-per-second connection
+/// checks. That time is well below the time that the sender waits for an acknowledgement.
 const MAX_MISSED_CHECKS: u32 = 2;
 
 impl PeerService {
@@ -59,8 +59,8 @@ impl PeerService {
         write(&stream, &pb::Heard { release: RELEASE, ..pb::Heard::default() }).await?;
         frames.set_max_bytes(MAX_MESSAGE_BYTES);
         let stream = stream.detach()?;
-        // Keep a second handle, for sending keepalives while the consensus thread is blocked. No runtime watches it,
-        // because this runtime would otherwise be woken for all incoming data.
+        // Keep a second handle to the socket, for sending keepalives while the consensus thread is blocked. No runtime
+        // watches it, because this runtime would otherwise be woken for all incoming data.
         let mut second_handle = stream.try_clone()?;
         let was_checked = Arc::new(AtomicBool::new(true));
         let (service, checked) = (self.clone(), was_checked.clone());
@@ -97,7 +97,8 @@ impl PeerService {
         was_checked: &AtomicBool,
     ) -> io::Result<()> {
         let mut checks = ticks::every(CHECK_INTERVAL);
-        // The response to the hello counts as an echo, so the first check sends no keepalive.
+        // The response to the peer's handshake counts as an acknowledgement, so the first periodic check sends no
+        // keepalive.
         let (mut silent, mut has_echoed) = (0, true);
         loop {
             let batch = tokio::select! {
@@ -120,7 +121,7 @@ impl PeerService {
             let batch = match batch {
                 Ok(Some(batch)) => batch,
                 Ok(None) => return Ok(()),
-                // The message is too long or invalid. Send the reason to the peer, because it will keep resending that
+                // The message is too long or invalid. Send the error to the peer, because it will keep resending that
                 // message.
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                     return refuse(stream, Status::out_of_range(error.to_string())).await;

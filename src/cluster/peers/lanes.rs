@@ -25,8 +25,9 @@ impl Lanes {
     }
 }
 
-/// Returns whether a message may use the urgent lane. Appends carry entries or the commit index, and proposals carry
-/// entries. They must stay in order, or raft would have to resend them.
+/// Returns whether a message may use the urgent lane, the second connection to a member, on which it can overtake
+/// earlier messages. Appends carry entries or the commit index, and proposals carry entries. They must stay in order,
+/// or raft would have to resend them.
 fn may_overtake(message: &pb::RaftMessage) -> bool {
     ![MessageType::MsgAppend as u32, MessageType::MsgPropose as u32].contains(&message.kind)
 }
@@ -72,7 +73,7 @@ mod tests {
         while !lanes.in_order.is_slow() {
             tokio::task::yield_now().await;
         }
-        // The urgent lane is not connected yet, so both messages use the ordered lane.
+        // The connection for urgent messages is not open yet, so both messages use the ordered connection.
         assert!(lanes.push(batch()).is_ok());
         let (_local, urgent_stream) = connect(&mut second).await;
         assert!(lanes.push(batch()).is_ok());
@@ -87,8 +88,8 @@ mod tests {
             result = first.write(&local) => panic!("the connection ended: {result:?}"),
         };
         assert_eq!((before, after), (kinds.clone(), vec![kinds[1]]));
-        // Once the peer acknowledges the large append, the ordered lane is not slow any more, and carries heartbeats
-        // again.
+        // Once the peer acknowledges the large append, the ordered connection is not slow any more, and carries
+        // heartbeats again.
         assert!(!first.acknowledge(sent_at + 1) && first.acknowledge(sent_at) && !lanes.in_order.is_slow());
         assert!(lanes.push(batch()).is_ok());
         assert_eq!(next(&remote, &mut frames).await.0, kinds);

@@ -25,8 +25,8 @@ use crate::pipeline::consensus::{ConnectionGuard, Handle};
 
 const FIRST_BACK_OFF: Duration = Duration::from_millis(50);
 const MAX_BACK_OFF: Duration = Duration::from_secs(1);
-/// Initial timeout of a handshake. It doubles after each handshake that times out, up to `MAX_HANDSHAKE_TIMEOUT`,
-/// because either the network lost the messages or the peer is busy.
+/// Initial timeout of a handshake. It doubles after each handshake that times out, up to 2 s, because either the
+/// network lost the messages or the peer is busy.
 const MIN_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(200);
 const MAX_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the link pings the peer by requesting an echo.
@@ -48,8 +48,8 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Starts a link to a member or, if `unknown_peer_stream` is set, to the unknown peer that opened that inbound
-    /// stream. Returns `None` if no URL is valid.
+    /// Starts a link to a member or, if `unknown_peer_stream` is set, to the peer outside the member list that opened
+    /// that inbound stream. Returns `None` if no URL is valid.
     pub fn start(
         peers: &Peers,
         consensus: &Handle,
@@ -87,13 +87,13 @@ impl Link {
         !self.unknown_peer_streams.is_empty()
     }
 
-    /// Records another inbound stream from this link's unknown peer.
+    /// Records another inbound stream from this link's peer, which is not in the member list.
     pub fn add_stream(&mut self, stream: u64) {
         self.unknown_peer_streams.push(stream);
     }
 
-    /// Records that an inbound stream from an unknown peer has closed. Returns whether it was the last one, so that the
-    /// link must be removed.
+    /// Records that an inbound stream from a peer outside the member list has closed. Returns whether it was the last
+    /// one, so that the link must be removed.
     pub fn remove_stream(&mut self, stream: u64) -> bool {
         let was_unknown = self.is_unknown();
         self.unknown_peer_streams.retain(|known| *known != stream);
@@ -108,7 +108,8 @@ impl Link {
         self.lanes.clone()
     }
 
-    /// Cancels the back-off. Called when the peer has just connected to this member, which shows that it is running.
+    /// Cancels the back-off before the next connection attempt. Called when the peer has just connected to this member,
+    /// which shows that it is running.
     pub fn reconnect_now(&self) {
         self.retry_now.notify_one();
     }
@@ -126,8 +127,8 @@ impl Drop for Link {
 }
 
 /// Increments a gauge for as long as the guard exists, even if the peer's link is removed first. The guard holds the
-/// gauge instead of looking it up again, because a lookup would recreate an unknown peer's series after it was dropped
-/// with the link.
+/// gauge instead of looking it up again, because a lookup would recreate a non-member peer's metric series after it was
+/// dropped with the link.
 pub(super) struct GaugeGuard(IntGauge);
 
 impl GaugeGuard {
@@ -185,8 +186,8 @@ impl LinkTask {
             let lost = self.in_order.close() + self.urgent.close();
             self.count_lost(lost);
             self.peers.handle_refusal(self.member, &status, &self.consensus.progress().connections);
-            // A reported removal is logged only once it is confirmed, because Bitnami's scripts delete the data when
-            // they see that line.
+            // A peer's report that this member was removed is logged only once it is confirmed, because the scripts of
+            // Bitnami's etcd image delete the data when they see that line.
             if !says_removed(&status) && failures.should_log(&url, status.message()) {
                 let (peer, name) = (format!("{:x}", self.member.0), self.peers.name(self.member));
                 tracing::warn!(peer, name, url, error = status.message(), "a member cannot be reached");
@@ -227,7 +228,7 @@ impl LinkTask {
     }
 
     fn mark_connected(&mut self) {
-        // The message includes etcd's wording, because Bitnami's scripts wait for it.
+        // The log message includes etcd's wording, because the scripts of Bitnami's etcd image wait for it.
         tracing::info!(
             peer = %format!("{:x}", self.member.0),
             "connected to a member: established TCP streaming connection with remote peer"
@@ -310,7 +311,7 @@ async fn exchange(
             ack = frames.next(stream) => {
                 ping_pending_since = None;
                 let sent_at = parse_ack(ack)?;
-                // An acknowledgement without `sent_at` is only a keepalive.
+                // An acknowledgement that echoes no send timestamp is only a keepalive.
                 if sent_at != 0 && !writer.acknowledge(sent_at) {
                     on_round_trip(Duration::from_micros(now_micros().saturating_sub(sent_at)));
                 }

@@ -14,7 +14,7 @@ use crate::wire::peer as pb;
 
 /// How long a member keeps running after it has applied its own removal. Its peers may still need its last messages.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
-/// Minimum time between two heartbeat responses from a standby.
+/// Minimum time between two heartbeat responses from a standby (a permanent learner).
 pub(super) const STANDBY_RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct Outbound {
@@ -22,8 +22,8 @@ pub struct Outbound {
     consensus: Handle,
     /// The peers that a joining member connects to until consensus knows the membership.
     initial_peers: Membership,
-    /// Cached send queues of the links to members, by member ID. Links to unknown peers come and go, so their queues
-    /// are looked up each time.
+    /// Cached send queues of the links to members, by member ID. Links to peers outside the member list come and go, so
+    /// their queues are looked up each time.
     queues: HashMap<u64, Lanes>,
     members: Membership,
     may_have_etcd_peers: bool,
@@ -45,10 +45,10 @@ impl Outbound {
         }
     }
 
-    /// Returns whether to drop `message` to limit a standby's rate of heartbeat responses. For each response, the
-    /// leader resends up to 1 MB of entries to a member that accepts none, and every linearizable read causes a
-    /// heartbeat. That would flood the link of a standby with a full disk, whose responses do not count towards quorum
-    /// anyway.
+    /// Returns whether to drop `message` to limit the rate of heartbeat responses from a standby (a permanent learner).
+    /// For each response, the leader resends up to 1 MB of entries to a member that accepts none, and every
+    /// linearizable read causes a heartbeat. That would flood the link of a standby with a full disk, whose responses
+    /// do not count towards quorum anyway.
     fn should_throttle(&mut self, message: &Message) -> bool {
         let is_response = message.get_msg_type() == MessageType::MsgHeartbeatResponse && !message.reject;
         if !is_response || !self.consensus.progress().is_standby() {
@@ -128,8 +128,8 @@ impl Transport for Outbound {
         }
         self.peers.0.offered_snapshots.lock().retain(|member, _| members.contains(*member));
         let mut links = self.peers.0.links.lock();
-        // Replace the link to an unknown peer that has become a member, because refusals are only honoured on a
-        // member's link.
+        // Replace the link to a peer that has become a member since it connected, because errors such as "removed" are
+        // honoured only on a link that was opened to a member.
         links.retain(|id, link| match members.get(*id) {
             Some(member) => !link.is_unknown() && member.peer_ur_ls == link.urls(),
             None => {

@@ -155,7 +155,7 @@ impl LinkQueue {
             match connection.stream.try_write(&frame) {
                 Ok(written) => frame.advance(written),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                // Only report the loss. The link's task will hit the same error and reconnect.
+                // Only report that the messages were lost. The link's task will hit the same error and reconnect.
                 Err(_broken) => return Err(Vec::new()),
             }
             if frame.is_empty() && !connection.stream.needs_flush() {

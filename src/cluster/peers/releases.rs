@@ -37,7 +37,8 @@ impl Peers {
         self.check_all_support(RELEASE)
     }
 
-    /// Checks that all members except standbys are connected, and run a Decklog release that supports mixed clusters.
+    /// Checks that all members except standbys (permanent learners) are connected, and run a Decklog release that
+    /// supports mixed etcd/Decklog clusters.
     ///
     /// # Errors
     /// `FailedPrecondition` or `Unavailable`, with the member that fails the check and the remedy.
@@ -62,9 +63,9 @@ impl Peers {
     }
 
     /// Checks that the members run release `needed` or later. Two kinds of members are exempt if they have not
-    /// connected yet: standbys, and members that are about to be removed (`stays` returns false for their name). An
-    /// exempt member may run an older release and be rejected later, so the voters with a known release must form a
-    /// quorum.
+    /// connected yet: standbys (permanent learners), and members that are about to be removed (`stays` returns false
+    /// for their name). An exempt member may run an older release and be rejected later, so the voters with a known
+    /// release must form a quorum.
     pub(crate) fn check_remaining_support(
         &self,
         needed: u32,

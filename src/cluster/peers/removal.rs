@@ -1,6 +1,6 @@
-//! Decides whether to believe a peer that rejects this member as removed, unless the startup decision does that in auto
-//! mode. A member that was mistakenly started with `--force-new-cluster` reports a removal to all other members, and
-//! must not shut down a healthy majority.
+//! Decides whether to believe a peer that rejects this member as removed, unless `cluster::start` decides that under
+//! `--initial-cluster-state=auto`. A member that was mistakenly started with `--force-new-cluster` reports a removal to
+//! all other members, and must not shut down a healthy majority.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ pub(super) const REMOVAL_CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy)]
 pub(super) enum RemovalReport {
     PendingSince(Instant),
-    /// A majority has accepted this member despite the report. The report stays overruled even if one of those members
-    /// restarts.
+    /// A majority has accepted this member although a peer reports it as removed. The report stays overruled even if
+    /// one of those members restarts.
     Overruled,
 }
 
@@ -54,7 +54,8 @@ impl Peers {
         false
     }
 
-    /// Stops this member as if it had been removed. Called when the startup decision finds that it must not serve.
+    /// Stops this member as if it had been removed. Called when `cluster::start`, under `--initial-cluster-state=auto`,
+    /// finds that this member must not serve.
     pub(crate) fn signal_removal(&self) {
         self.0.removed.send_replace(true);
     }

@@ -106,8 +106,8 @@ impl PeerService {
         }
     }
 
-    /// Identifies a peer from its hello. Checks that it is addressing this member, runs a compatible release, and has
-    /// neither been removed nor lost its data.
+    /// Identifies a peer from its handshake message. Checks that it is addressing this member, runs a compatible
+    /// release, and has neither been removed nor lost its data.
     pub(super) async fn identify(&self, hello: &pb::Hello) -> Result<PeerIdentity, Status> {
         let caller = self.check_recipient(hello)?;
         self.peers.check_release(caller.id, hello.release)?;
@@ -134,8 +134,8 @@ impl PeerService {
         }
         let known = &self.peers.0.known;
         let is_same = match known.is_same(id, incarnation) {
-            // In a mixed cluster, accept a new incarnation. A member that ran etcd in the meantime has a new one, but
-            // has kept its votes.
+            // In a mixed etcd/Decklog cluster, accept a changed incarnation (the random ID of a data directory). A
+            // member that ran etcd in the meantime has a new one, but has kept its votes.
             Some(false) if members.mixed().is_some() => {
                 let known = known.clone();
                 let recorded =
@@ -160,7 +160,7 @@ impl PeerService {
         Err(Status::permission_denied(LOST_DATA))
     }
 
-    /// Checks that a peer's hello is addressed to this cluster and this member.
+    /// Checks that a peer's handshake message is addressed to this cluster and this member.
     fn check_recipient(&self, hello: &pb::Hello) -> Result<PeerIdentity, Status> {
         let from = MemberId(hello.from);
         if hello.cluster != self.peers.0.cluster.0 {
@@ -178,7 +178,7 @@ impl PeerService {
         if hello.to != self.peers.0.member.0 {
             let local = self.peers.0.member.0;
             if REFUSALS.admit((from, OTHER_MEMBER)) {
-                // The message includes etcd's wording, because Bitnami's scripts look for it.
+                // The log message includes etcd's wording, because the scripts of Bitnami's etcd image look for it.
                 tracing::warn!(
                     from = %format!("{:x}", from.0),
                     wanted = %format!("{:x}", hello.to),
@@ -188,15 +188,16 @@ impl PeerService {
             }
             return Err(Status::failed_precondition(OTHER_MEMBER));
         }
-        // No incarnation is recorded for this member's own ID, so without this check any caller could use that ID.
+        // Reject a caller that uses this member's own ID. No incarnation (random ID of a data directory) is recorded
+        // for that ID, so any caller could otherwise use it.
         if from == self.peers.0.member {
             return Err(Status::permission_denied("the caller uses this member's ID"));
         }
         Ok(PeerIdentity { id: from, incarnation: Incarnation(hello.birth) })
     }
 
-    /// Returns whether `id` is a member, or an unknown peer that has a link. Any other caller can choose an arbitrary
-    /// ID, so no metrics are recorded for it.
+    /// Returns whether `id` is a member, or a peer outside the member list to which this member has a link. Any other
+    /// caller can choose an arbitrary ID, so no metrics are recorded for it.
     pub(super) fn is_known_peer(&self, id: MemberId) -> bool {
         self.members.now().contains(id) || self.peers.has_link(id)
     }
@@ -247,7 +248,8 @@ fn parse_hello(metadata: &MetadataMap) -> Result<pb::Hello, Status> {
         text.and_then(|text| u64::from_str_radix(text, 16).ok())
             .ok_or_else(|| Status::invalid_argument(format!("{key} is missing or is not an ID")))
     };
-    // Older Decklog releases send no incarnation and no release number. Both default to 0.
+    // Older Decklog releases send no incarnation (random ID of the data directory) and no release number. Both default
+    // to 0.
     let [incarnation, release] =
         [INCARNATION, SENDER_RELEASE].map(|key| if metadata.contains_key(key) { id(key) } else { Ok(0) });
     let release = u32::try_from(release?).unwrap_or(u32::MAX);

@@ -141,7 +141,7 @@ pub(super) async fn read_and_deliver<T: Send + 'static>(
     response: impl Future<Output = Result<(), Status>>,
 ) -> Result<(), Status> {
     let ((queue, chunks), (report, mut failure)) = (mpsc::channel(MAX_QUEUED_CHUNKS), oneshot::channel());
-    // The error is reported before `queue` is dropped, and thus before the peer sees the end of the stream.
+    // A snapshot read error is reported before `queue` is dropped, and thus before the peer sees the end of the stream.
     tokio::task::spawn_blocking(move || {
         if let Err(error) = read(&queue)
             && !queue.is_closed()
@@ -227,8 +227,8 @@ impl PeerService {
         from: MemberId,
         import: impl Future<Output = Result<LeaderSnapshot, Status>>,
     ) -> Result<(), Status> {
-        // A real leader passes this check even if it is not a known member yet, because it already has a link as an
-        // unknown peer.
+        // Accept snapshots only from known peers. A real leader counts as one even if it is not in the member list yet,
+        // because it has already connected and therefore has a link.
         if !self.is_known_peer(from) {
             return Err(Status::permission_denied("the sender of the snapshot is not a known member"));
         }

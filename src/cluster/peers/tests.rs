@@ -100,7 +100,7 @@ impl Rig {
         self.service.peers.0.links.lock().get(&member).map(Link::is_unknown)
     }
 
-    /// Sends `chunks` to the rig as a snapshot from `from`, and returns the resulting error.
+    /// Sends `chunks` to the member under test as a snapshot from `from`, and returns the resulting error.
     async fn send_snapshot(&self, from: MemberId, chunks: Vec<pb::SnapshotPiece>) -> Status {
         self.stream_snapshot(from, tokio_stream::iter(chunks)).await
     }
@@ -189,7 +189,8 @@ async fn a_snapshot_from_an_unknown_sender_is_refused() {
         (Code::PermissionDenied, "the sender of the snapshot is not a known member")
     );
     assert!(!rig.has_metrics(UNKNOWN));
-    // A leader that is not a known member yet has already opened a stream, so it passes the sender check.
+    // A leader that is not a known member yet has already opened a stream, so it is accepted as the sender of a
+    // snapshot.
     let _guard = rig.link_back(UNKNOWN).expect("there is room");
     let refused = rig.send_snapshot(UNKNOWN, Vec::new()).await;
     assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "it has no chunks"));

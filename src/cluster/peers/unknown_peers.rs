@@ -9,11 +9,11 @@ use super::link::Link;
 use crate::base::ids::MemberId;
 use crate::pipeline::consensus::Handle;
 
-/// Maximum number of links to unknown peers.
+/// Maximum number of links to peers that have connected but are not in the member list.
 const MAX_UNKNOWN_PEERS: usize = 16;
 
-/// Keeps the link to an unknown peer open for one inbound stream. Dropping the last guard removes the link, unless the
-/// peer has become a member by then.
+/// Keeps the link to a peer outside the member list open for one inbound stream. Dropping the last guard removes the
+/// link, unless the peer has become a member by then.
 pub(super) struct LinkGuard {
     peers: Peers,
     consensus: Handle,

@@ -34,58 +34,59 @@ use verdict::{Change, Verdict};
 /// How long after startup a process waits to be contacted before it acts alone, for example by bootstrapping a
 /// single-member cluster. A member that expects a peer at this address tries to connect every second.
 const PEER_CONTACT_WINDOW: Duration = Duration::from_millis(2500);
-/// A member that has a leader and is connected to all peers runs a decision round this many seconds after startup, and
-/// otherwise every `FAST_POLL_SECONDS` or `IDLE_POLL_SECONDS`.
+/// A member that has a leader and is connected to all peers still polls them to detect a split brain. It does so this
+/// many seconds after startup, and also periodically, at one of the two intervals below.
 const FIRST_ROUND_SECOND: u64 = 3;
 const FAST_POLL_SECONDS: u64 = 2;
 const IDLE_POLL_SECONDS: u64 = 300;
-/// The interval between decision rounds outside auto mode, where polling only serves to report a split brain and is
-/// less urgent.
+/// The interval between polls of the peers without `--initial-cluster-state=auto`. Polling then only serves to report a
+/// split brain, and is less urgent.
 const REPORT_ONLY_SECONDS: u64 = 5;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum NextStep {
     /// Open the member in the data directory and serve, or keep serving.
     Serve,
-    /// Exit the process with this reason.
+    /// Refuse to start: exit the process with the given error message.
     Refuse(Wait),
-    /// Log the reason, and run another round. A running member keeps running, but reports that it is not ready.
+    /// Log why the member cannot serve yet, and decide again later. A running member keeps running, but reports that it
+    /// is not ready.
     Wait(Wait),
-    /// The persisted state forbids this member to serve, because it was removed or fenced. A running member shuts down
-    /// and restarts. A process that is still starting runs another round.
+    /// This member must not serve, because it was removed, or has fenced itself after a split brain. A running member
+    /// shuts down and restarts. A process that is still starting decides again.
     Stop,
-    /// Run another round after a short pause.
+    /// Run the startup decision again after a short pause.
     Repeat,
 
-    /// Poll other processes for their reports, and run another round with the responses.
+    /// Poll other processes for their status reports, and decide again with the responses.
     Poll(PollRequest),
-    /// Read the WAL and the store without serving, and run another round with the resulting view of the cluster.
+    /// Read the WAL and the store without serving, and decide again with the membership and log position found there.
     Inspect,
-    /// Determine what the backup offers to restore, and run another round.
+    /// Determine what the backup offers to restore, and run the startup decision again with the result.
     ReadBackup,
-    /// Read the last revision that the backup has for this cluster ID, and run another round.
+    /// Read the last revision that the backup has for this cluster ID, and run the startup decision again with it.
     ReadBackupEnd(u64),
 
     /// Convert the etcd data in the data directory to Decklog's format.
     TakeOver,
-    /// Outside auto mode: create the member as the flags specify, with the same checks as etcd.
+    /// Without `--initial-cluster-state=auto`: create the member as the flags specify, with the same checks as etcd.
     InitFromFlags(FixedClusterState),
-    /// Become the initial member with the ID `PersistedState::chosen_id`. If the plan has a restore point, restore it
-    /// first.
+    /// Become one of a new cluster's initial members, under the ID that this process has chosen and persisted. If the
+    /// bootstrap plan has a restore point, restore it first.
     Bootstrap(BootstrapPlan),
     /// Delete the data of an interrupted restore.
     DiscardRestore,
     /// Request a membership change from the leader of the given cluster.
     RequestChange(Box<ClusterView>, JoinRequest),
-    /// Join the cluster, which already lists `PersistedState::chosen_id` as a member.
+    /// Join the given cluster, which already lists the member ID that this process has chosen and persisted.
     Join(Box<ClusterView>),
     /// Perform a forced recovery: drop all other members, and serve as a single-member cluster.
     Recover(ForcedRecovery),
     /// Move the damaged store aside, and fetch a snapshot from a peer. If `needed_bytes` is set, stores from earlier
     /// repairs may be deleted to free that much space.
     RepairStore { cause: String, needed_bytes: Option<u64> },
-    /// Move the removed member's data to `removed-ID`. `covered_by` is the `ClusterView::history_id` of a cluster that
-    /// provably has all of that member's writes. Without it, the data is never deleted automatically.
+    /// Move a removed member's data to a `removed-ID` directory. `covered_by` is the `ClusterView::history_id` of a
+    /// cluster that provably has all of that member's writes. Without it, the data is never deleted automatically.
     SetAside { covered_by: Option<u64> },
     /// Delete the `removed-ID` directory of the former member with this ID.
     DeleteSetAside(u64),
@@ -129,12 +130,12 @@ pub(crate) struct Decider {
     flags: StartFlags,
     run_id: u64,
     pub persisted: PersistedState,
-    /// The member in the data directory. Its view includes the fields that come from the persisted state.
+    /// The member in the data directory. Its view of the cluster is supplemented with the state saved in `auto.json`.
     local: Option<LocalMember>,
     /// The damage that made the last attempt to open the member fail.
     found_damage: Option<Damage>,
     pub volatile: VolatileState,
-    /// Warnings from the rules. The caller drains and logs them.
+    /// Warnings that the startup rules have produced. The caller of `decide` drains and logs them.
     pub warnings: Vec<String>,
 }
 
@@ -158,8 +159,8 @@ pub(crate) struct VolatileState {
     pub split_brain: Option<String>,
     /// The last term in which a peer saw this member vote. A WAL that lacks that vote is outdated.
     pub witnessed_vote_term: u64,
-    /// The member IDs listed by peers that have the same history as this member. A sender that is neither in this set
-    /// nor in the local membership may lead a different cluster, so its raft messages must be rejected.
+    /// The member IDs listed by peers that have the same committed log as this member. A sender that is neither in this
+    /// set nor in the local membership may lead a different cluster, so its raft messages must be rejected.
     pub trusted: BTreeSet<u64>,
 }
 
@@ -272,19 +273,19 @@ impl Decider {
         !is_settled || has_callers || second % period == FIRST_ROUND_SECOND % period
     }
 
-    /// Returns the member in the data directory. In auto mode, a member that was removed does not count.
+    /// Returns the member in the data directory. With `--initial-cluster-state=auto`, a removed member does not count.
     fn member(&self) -> Option<&LocalMember> {
         self.local.as_ref().filter(|local| {
             self.flags.fixed_state.is_some() || self.persisted.removed_id != Some(local.view.member_id)
         })
     }
 
-    /// Returns the most severe damage that this process has found or that the persisted state records.
+    /// Returns the most severe damage to the member's data that this process has found or that `auto.json` records.
     fn damage(&self) -> Option<&Damage> {
         self.found_damage.iter().chain(&self.persisted.member.damage).max_by_key(|damage| damage.part)
     }
 
-    /// Returns the value of `--continue-alone`, unless the code is spent or is for a member with another name.
+    /// Returns the one-time code in `--continue-alone`, unless it was invalidated or is for a member with another name.
     fn unspent_code(&self) -> Option<&String> {
         let is_spent = self.flags.recovery_code == self.persisted.member.spent_code;
         let code = self.flags.recovery_code.as_ref().filter(|_| !is_spent);
@@ -304,8 +305,8 @@ impl Decider {
             _ => None,
         });
         self.found_damage = round.damage.cloned();
-        // Outside auto mode, the operator vouches for the data, so recorded damage is forgotten. The exception is a WAL
-        // that is known to be outdated, which only `--force-new-cluster` overrides.
+        // Without `--initial-cluster-state=auto`, the operator vouches for the data, so recorded damage is forgotten.
+        // The exception is a WAL that is known to be outdated, which only `--force-new-cluster` overrides.
         let is_waived = |damage: &Damage| {
             damage.part != DamagedPart::Wal || damage.may_be_transient || self.flags.force_new_cluster
         };
@@ -320,8 +321,8 @@ impl Decider {
             }
             self.persisted.chosen_for_urls.clone_from(&self.flags.urls);
         }
-        // A stale DNS record can route this process's own URL to any process. Only one that also advertises the URL is
-        // a duplicate.
+        // A stale DNS record can route this process's own URL to any process. A responder counts as a second instance
+        // of this member only if it also advertises that URL.
         let at_own_url =
             round.responses.into_iter().flatten().filter(|response| self.flags.urls.contains(&response.url));
         let mut others =
@@ -361,8 +362,8 @@ impl Decider {
 
     fn poll_request(&self, facts: &Facts<'_>, local: Option<&LocalMember>) -> PollRequest {
         let Facts { flags, persisted, volatile, .. } = facts;
-        // A process that may end up replacing a member also polls its own URLs. If a duplicate process responds there,
-        // the member may still be running and must not be replaced.
+        // A process that may end up replacing a member also polls its own URLs. If another process responds there, that
+        // member may still be running and must not be replaced.
         let may_replace =
             if local.is_some() { self.damage().is_some() } else { persisted.last_cluster.is_some() };
         let own_urls = flags.urls.iter().filter(|_| may_replace).cloned();
@@ -386,8 +387,9 @@ impl Decider {
         let all = members.iter().chain(conflict_urls).chain(initial_urls).chain(&volatile.callers);
         let urls = all.filter(|url| flags.may_poll(url)).cloned().chain(own_urls).collect();
         let timeout = match state {
-            // The initial members may count this host as a member of their cluster, whose clients would then get
-            // different data from it. Wait for their responses before serving.
+            // This member has never had a peer, but the members in `--initial-cluster` may count its host as part of
+            // their cluster, whose clients would then get different data from it. Wait for their responses before
+            // serving.
             DataState::MetadataOnly if view.seems_always_alone() => {
                 PollTimeout::Restart(members.into_iter().chain(flags.initial_urls().cloned()).collect())
             }
@@ -404,7 +406,7 @@ impl Decider {
 }
 
 /// Returns the step that follows from the flags and the data directory alone, or `None` if peers must be polled first.
-/// Outside auto mode, startup always takes one of these steps.
+/// Without `--initial-cluster-state=auto`, startup always takes one of these steps.
 fn decide_locally(facts: &Facts<'_>, local: Option<&LocalMember>) -> Option<Verdict> {
     let flags = facts.flags;
     let record = &facts.persisted.member;
@@ -415,8 +417,8 @@ fn decide_locally(facts: &Facts<'_>, local: Option<&LocalMember>) -> Option<Verd
             return Some(NextStep::SetAside { covered_by }.into());
         }
         (Some(UnfinishedStep::Recover), Some(recovery)) => {
-            // A clone of the volume must not finish the interrupted recovery. Two diverging clusters would then have
-            // the same recovery ID, and could not be told apart.
+            // A clone of the volume must not finish a forced recovery that was interrupted on the original. Two
+            // diverging clusters would then have the same recovery ID, and could not be told apart.
             let is_clone = !flags.as_member().has_any_url(&recovery.urls);
             let wait = NextStep::Wait(Wait::RecoveryStartedElsewhere(recovery.urls.join(",")));
             let step = if is_clone { wait } else { NextStep::Recover(recovery.clone()) };
@@ -444,7 +446,7 @@ fn decide_locally(facts: &Facts<'_>, local: Option<&LocalMember>) -> Option<Verd
         _ if flags.force_new_cluster && !lacks_wal => NextStep::Refuse(Wait::ForceWithWal),
         (Directory::Restoring, None) if facts.persisted.has_started_restore() => NextStep::DiscardRestore,
         _ if local.is_none() => NextStep::Refuse(Wait::UrlMismatch(flags.url_mismatch.clone()?)),
-        // Opening the data directory then detects the missing WAL and reports it as damage.
+        // Try to open the member even though its WAL is missing. The attempt fails, and reports that as damage.
         _ if lacks_wal && !flags.force_new_cluster => NextStep::Serve,
         _ => return None,
     };

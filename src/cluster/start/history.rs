@@ -9,15 +9,16 @@ use super::persisted::LastWrite;
 use super::report::{ClusterView, ListedMember};
 use crate::backup::{MAX_KNOWN_REVISION, REVISION_STEP};
 
-/// 2026-01-01, in milliseconds since 1970.
+/// 2026-01-01, in milliseconds since 1970. The revision jump after a forced recovery grows with the time since this
+/// date.
 const CLOCK_ORIGIN: u64 = 1_767_225_600_000;
 const REVISIONS_PER_MILLISECOND: u64 = 10;
-/// Limits how much the clock adds to a revision. Lua clients print only 14 digits of a revision, so a wrong clock must
-/// not make it longer.
+/// Limits the clock-based part of the revision jump after a forced recovery. Lua clients print only 14 digits of a
+/// revision, so a wrong clock must not make it longer.
 const MAX_CLOCK_REVISIONS: u64 = 10_000_000_000_000;
 
 /// The origin of a member's data: the cluster token and all forced recoveries since bootstrap. Data directories of
-/// earlier releases have no lineage, and neither do clusters bootstrapped outside auto mode.
+/// earlier releases have no lineage, and neither do clusters bootstrapped without `--initial-cluster-state=auto`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Lineage {
@@ -25,7 +26,7 @@ pub(crate) struct Lineage {
     /// directories.
     pub token: Option<String>,
     /// When the cluster was bootstrapped. Only release 0.4.0 reads this field and `initial_members`. Without them, a
-    /// 0.4.0 member would fence itself in favour of a cluster of unknown age.
+    /// 0.4.0 member in a split brain would stop serving in favour of a cluster of unknown age.
     #[serde(rename = "began")]
     pub bootstrapped_at: u64,
     #[serde(rename = "founders")]
@@ -41,23 +42,24 @@ pub(crate) struct ForcedRecovery {
     /// A random number that identifies this recovery.
     pub id: u64,
     pub survivor: u64,
-    /// The term and index of the last entry in the survivor's log before the recovery.
+    /// The term and index of the last entry in the surviving member's log before the forced recovery.
     #[serde(rename = "kept")]
     pub last_entry: (u64, u64),
-    /// The IDs of the other members that the survivor knew, and dropped.
+    /// The IDs of the other members that the surviving member knew, and dropped in its forced recovery.
     pub dropped: Vec<u64>,
-    /// The first revision after the recovery. 0 outside auto mode, where revisions continue without a jump, as in etcd.
+    /// The first revision after the forced recovery. 0 without `--initial-cluster-state=auto`, where revisions continue
+    /// without a jump, as in etcd.
     pub revision: i64,
-    /// `Some` for `--continue-alone`, and `None` for `--force-new-cluster`. This release stores 0, because 0.4.0 reads
-    /// the value as a time and gives up all writes before it.
+    /// `Some` if the recovery was forced with `--continue-alone`, and `None` for `--force-new-cluster`. This release
+    /// stores 0, because 0.4.0 reads the value as a time and gives up all writes before it.
     #[serde(rename = "shown_at")]
     pub code_shown_at: Option<u64>,
-    /// The survivor was not at its registered peer URLs.
+    /// The member that forced the recovery was not running at its registered peer URLs.
     pub has_moved: bool,
     /// The operator has declared the recovery a rehearsal on a copy. Members cannot tell a copy from a member that has
     /// moved.
     pub is_drill: bool,
-    /// The peer URLs in the survivor's flags.
+    /// The peer URLs in the flags of the member that forced the recovery.
     pub urls: Vec<String>,
 }
 
@@ -78,8 +80,8 @@ impl ForcedRecovery {
         self.code_shown_at.is_some()
     }
 
-    /// Returns whether the survivor's log contained `write`. The result is valid only for an acknowledged write from
-    /// the history before the recovery.
+    /// Returns whether `write` survived this forced recovery, because the recovered member's log contained it. The
+    /// result is valid only for an acknowledged write from the history before the recovery.
     pub fn contains_write(&self, write: Option<LastWrite>) -> bool {
         let (last_term, last_index) = self.last_entry;
         write.is_some_and(|LastWrite { entry: (term, index), .. }| term <= last_term && index <= last_index)
@@ -108,9 +110,10 @@ pub(super) fn relation<'a>(local: &ClusterView, other: &'a ClusterView) -> Relat
     }
 }
 
-/// Returns whether two views belong to unrelated clusters that happen to have equal IDs. Outside auto mode, all IDs are
-/// derived from the flags, but each data directory also has a random incarnation. The clusters are unrelated if the
-/// views disagree about the incarnation of either reporting member, or of every member that both know.
+/// Returns whether two views belong to unrelated clusters that happen to have equal IDs. Without
+/// `--initial-cluster-state=auto`, all IDs are derived from the flags, but each data directory also has a random ID,
+/// its incarnation. The clusters are unrelated if the views disagree about the incarnation of either reporting member,
+/// or of every member that both know.
 fn incarnations_differ(local: &ClusterView, other: &ClusterView) -> bool {
     let [local_known, remote_known] = [local, other]
         .map(|view| view.peer_incarnations.iter().copied().chain([(view.member_id, view.incarnation)]));
@@ -141,9 +144,9 @@ fn missed_recovery<'a>(view: &ClusterView, recovered: &'a ClusterView) -> Option
     if view.lineage.is_some() {
         return recoveries.find(|recovery| view.recoveries().iter().all(|known| known.id != recovery.id));
     }
-    // `view` has no lineage, which alone does not show that it missed a recovery. But it did miss one if it still lists
-    // a member that the recovery dropped, if it has the same member ID as `recovered`, or if `recovered` has no record
-    // of it.
+    // `view` has no record of forced recoveries, which alone does not show that it missed one. But it did miss one if
+    // it still lists a member that the recovery dropped, if it has the same member ID as `recovered`, or if `recovered`
+    // lists its member neither as present nor as removed.
     let was_left_behind = view.member_id == recovered.member_id
         || (view.member_id != 0 && recovered.has_no_record_of(view.member_id));
     recoveries

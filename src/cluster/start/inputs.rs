@@ -18,16 +18,17 @@ pub(crate) struct StartFlags {
     /// The configured way to initialize an empty data directory. `None` in auto mode (`--initial-cluster-state=auto`).
     pub fixed_state: Option<FixedClusterState>,
     pub takes_over: bool,
-    /// Whether `--standby` is set.
+    /// Whether `--standby` is set, which makes this member a permanent learner.
     pub is_standby: bool,
     /// Whether `--expect-data` or `--accept-restore` is set. Either flag forbids bootstrapping an empty cluster.
     pub expects_data: bool,
-    /// Whether `--accept-restore` is set.
+    /// Whether `--accept-restore` is set, with which an operator approves a specific restore from the backup.
     pub accepts_restore: bool,
     pub force_new_cluster: bool,
-    /// The value of `--continue-alone`.
+    /// The value of `--continue-alone`: a one-time code that permits a forced recovery as a single-member cluster.
     pub recovery_code: Option<String>,
-    /// The number in `--resume`, which identifies the conflicting cluster that fenced this member.
+    /// The number in `--resume`, which lets a member serve again after a split brain has stopped it. It identifies the
+    /// other side.
     pub resume_code: Option<u64>,
     /// An error message if `--initial-cluster` lists other URLs for this member than it advertises.
     pub url_mismatch: Option<String>,
@@ -38,8 +39,8 @@ pub(crate) struct StartFlags {
     pub grace_period: Duration,
 }
 
-/// How an empty data directory is initialized outside auto mode: `--initial-cluster-state=new`, `existing`, or
-/// `--rejoin`.
+/// How an empty data directory is initialized when the operator specifies it: `--initial-cluster-state=new`,
+/// `existing`, or `--rejoin`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FixedClusterState {
     New,
@@ -91,7 +92,7 @@ pub(crate) struct DiskSpace {
     /// The free bytes, plus those that the current store and WAL occupy. `None` if the file system does not report its
     /// free space.
     pub bytes: Option<u64>,
-    /// The `removed-ID` directories, oldest first.
+    /// The `removed-ID` directories, which hold the data of former members, oldest first.
     pub set_aside: Vec<SetAsideDir>,
 }
 
@@ -131,7 +132,7 @@ pub(crate) struct RoundInput<'a> {
     pub directory: &'a Directory,
     pub persisted: Option<&'a PersistedState>,
     pub space: &'a DiskSpace,
-    /// The damage that kept the last `NextStep::Serve` from opening the member.
+    /// The damage to the member's data that made the last attempt to open it fail.
     pub damage: Option<&'a Damage>,
     /// The poll results. Set only in the round that follows `NextStep::Poll`.
     pub responses: Option<&'a [PeerResponse]>,
@@ -143,7 +144,7 @@ pub(crate) struct RoundInput<'a> {
     pub uptime: Duration,
     /// The current time, in milliseconds since 1970.
     pub clock: u64,
-    /// A random non-zero number, in case the round needs a new ID.
+    /// A random non-zero number, in case the startup decision needs a new member ID or recovery ID.
     pub random: u64,
 }
 
@@ -157,8 +158,8 @@ impl StartFlags {
         self.initial_members.iter().any(|member| member.name == self.name)
     }
 
-    /// Returns the reason to refuse a standby whose other flags would bootstrap a cluster. Applies only if the data
-    /// directory holds no member.
+    /// Returns the reason to refuse startup if `--standby` (run as a permanent learner) is combined with flags that
+    /// would bootstrap a cluster. Applies only if the data directory holds no member.
     pub fn standby_bootstrap_error(&self) -> Option<Wait> {
         match self.fixed_state {
             Some(FixedClusterState::New) if self.is_standby => Some(Wait::StandbyIsNew),

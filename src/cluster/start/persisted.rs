@@ -37,7 +37,7 @@ pub(crate) struct PersistedState {
     #[serde(default)]
     #[serde(rename = "own")]
     pub member: MemberRecord,
-    /// The start times of this data directory's recent repairs.
+    /// When each recent automatic repair of damaged data started. Used to limit the rate of repairs.
     #[serde(default)]
     #[serde(rename = "repairs")]
     pub repair_times: Vec<u64>,
@@ -55,8 +55,8 @@ pub(crate) struct MemberRecord {
     /// this is set.
     #[serde(rename = "yielded_to")]
     pub fenced_by: Option<ConflictingCluster>,
-    /// The codes that an operator has passed to `--resume`. The conflicting clusters that they identify cannot fence
-    /// this member again.
+    /// The codes that an operator has passed to `--resume`. Each identifies the other side of a split brain, which
+    /// cannot make this member stop serving again.
     #[serde(rename = "resumed")]
     pub resume_codes: BTreeSet<u64>,
     #[serde(rename = "quiet_backup")]
@@ -70,7 +70,7 @@ pub(crate) struct MemberRecord {
     #[serde(rename = "was_refused")]
     pub was_force_refused: bool,
     pub unfinished: Option<UnfinishedStep>,
-    /// Damage that was found earlier, and that opening the data may not reveal again.
+    /// Damage to the member's data that was found earlier, and that opening the data may not reveal again.
     pub damage: Option<Damage>,
     /// This member has requested its own removal, because its WAL is damaged.
     #[serde(rename = "has_resigned")]
@@ -111,14 +111,14 @@ pub(crate) struct LastWrite {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(expecting = "struct Rival")]
 pub(crate) struct ConflictingCluster {
-    /// The number that an operator passes to `--resume` to let the fenced member serve again.
+    /// The number that an operator passes to `--resume` to let a member that this split brain has stopped serve again.
     #[serde(rename = "tag")]
     pub resume_code: u64,
     pub members: Vec<ListedMember>,
     /// An operator has created the conflicting cluster with `--continue-alone`.
     #[serde(rename = "is_chosen")]
     pub is_by_code: bool,
-    /// When the fenced member had last seen a write (`ClusterView::written_at`), as of the time it stopped serving.
+    /// When the local member had last seen a write, as of the time that the split brain made it stop serving.
     #[serde(rename = "own_written_at")]
     pub local_written_at: Option<u64>,
     /// No rule reads `revision` or `is_foreign`, but release 0.4.0 cannot parse a report or `auto.json` without them.
@@ -135,21 +135,23 @@ pub(crate) struct BackupActivity {
     pub since: u64,
     #[serde(rename = "process")]
     pub run_id: u64,
-    /// The process `run_id` has seen another process extend the backup.
+    /// The process that keeps this record has seen another process extend the backup.
     pub has_other_writer: bool,
 }
 
-/// The state of this member's code for `--continue-alone`.
+/// The state of the one-time code that this member offers to the operator for a forced recovery with
+/// `--continue-alone`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(expecting = "struct Offer")]
 pub(crate) struct CodeOffer {
-    /// The term and index of the last log entry. The other fields apply only while the log ends there.
+    /// The term and index of the log entry for which the `--continue-alone` code is offered. The other fields apply
+    /// only while the log ends there.
     pub entry: (u64, u64),
-    /// When the recovery code was first shown to the operator.
+    /// When the code for `--continue-alone` was first shown to the operator.
     #[serde(rename = "since")]
     pub shown_at: Option<u64>,
-    /// How often the recovery code was revoked, for example because a member with newer data returned. The code depends
-    /// on this number.
+    /// How often the code for `--continue-alone` was revoked, for example because a member with newer data returned.
+    /// The code depends on this number.
     #[serde(rename = "withdrawals")]
     pub revocations: u64,
 }
@@ -171,8 +173,8 @@ impl Damage {
 }
 
 impl PersistedState {
-    /// Records that the initial member `member` was restored. Does nothing if the startup decision has chosen that ID,
-    /// because it has already recorded more. `new_id` must be random.
+    /// Records that the initial member `member` was created by a restore. Does nothing if automatic startup has chosen
+    /// that ID, because it has then already saved a more complete record. `new_id` must be random.
     pub fn record_restore(&mut self, member: u64, members: Vec<ListedMember>, clock: u64, new_id: u64) {
         if self.chosen_id != member {
             let lineage = Lineage { bootstrapped_at: clock, initial_members: members, ..Lineage::default() };
@@ -221,11 +223,12 @@ impl MemberRecord {
         self.last_write = self.last_write.filter(|known| known.entry == write.entry).or(Some(write));
     }
 
-    /// Adds a forced recovery of the member in `view` to the lineage, unless it is already there. Returns the first
-    /// revision after the recovery.
+    /// Adds a forced recovery of the member in `view` to its persisted list of recoveries, unless it is already there.
+    /// Returns the first revision after the recovery.
     pub fn start_recovery(&mut self, recovery: ForcedRecovery, view: &ClusterView, clock: u64) -> i64 {
         let recoveries = &mut self.lineage.get_or_insert_default().recoveries;
-        // For a member without a WAL, the startup decision did not know the store's revision, so raise it again here.
+        // Clients must not see a revision reused. For a member without a WAL, the recovery's first revision was chosen
+        // without knowing the store's revision, so raise it again here.
         let revision = if recovery.revision == 0 {
             0
         } else {
@@ -252,7 +255,7 @@ impl MemberRecord {
         revision
     }
 
-    /// Returns the state of the recovery code for a log that ends at `entry`.
+    /// Returns the state of the `--continue-alone` code for a log that ends at the term and index `entry`.
     pub fn offer_at(&self, entry: (u64, u64)) -> CodeOffer {
         if self.code_offer.entry == entry {
             self.code_offer

@@ -22,7 +22,8 @@ use crate::wire::log::member_change::Kind as Change;
 
 /// The HTTP path at which the peer URLs serve a `MemberReport`.
 pub(crate) const REPORT_PATH: &str = "/decklog/report";
-/// The full poll timeout. It is long enough for a resolver to fall back to its second name server.
+/// The longest wait for a peer's status report. It is long enough for a resolver to fall back to its second name
+/// server.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long unresponsive members delay an ordinary restart.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,8 +37,8 @@ const MAX_REPORT_BYTES: usize = 4 << 20;
 const MAX_ADDRESSES: usize = 256;
 const TOO_SLOW: &str = "timed out";
 
-/// Polls the requested URLs and the addresses of the service, and returns one result for each. A service name that does
-/// not resolve yields one failed result.
+/// Fetches status reports from the requested URLs and from the addresses of `--initial-cluster-service`, and returns
+/// one result for each. A service name that does not resolve yields one failed result.
 pub(crate) async fn poll_peers(request: &PollRequest, service: Option<&Url>, tls: &Tls) -> Vec<PeerResponse> {
     let PollRequest { urls, polls_service, timeout: poll_timeout, callback_url } = request;
     let failed =

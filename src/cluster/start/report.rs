@@ -24,21 +24,21 @@ pub(crate) struct MemberReport {
     #[serde(default)]
     #[serde(rename = "process")]
     pub run_id: u64,
-    /// Only for release 0.4.0, which subtracts this value from `ForcedRecovery::code_shown_at`. Sending the maximum
-    /// keeps 0.4.0 from giving up writes based on their time.
+    /// A stand-in for the sender's clock. Only release 0.4.0 reads it, and subtracts it from the time at which a
+    /// `--continue-alone` code was shown. Sending the maximum keeps 0.4.0 from giving up writes based on their time.
     #[serde(default)]
     pub clock: u64,
     /// The reporting process's `--initial-cluster-token`, which may have changed since bootstrap.
     pub token: Option<String>,
-    /// The view of the member in the data directory, while `contents` is `Unopened`.
+    /// The cluster as recorded in the data directory, while its member has not been opened for serving.
     #[serde(rename = "stored")]
     pub stored_view: Option<ClusterView>,
     #[serde(default)]
     #[serde(rename = "standing")]
     pub unopened_reason: UnopenedReason,
-    /// The reporting process's `--initial-cluster`, if it holds a member and is in auto mode. It is not sent under the
-    /// JSON name "founders", because release 0.4.0 would then fence itself in favour of an unrelated cluster with an
-    /// equal list.
+    /// The reporting process's `--initial-cluster`, if it holds a member and has `--initial-cluster-state=auto`. It is
+    /// not sent under the JSON name `founders`, because release 0.4.0 would then stop serving in favour of an unrelated
+    /// cluster with an equal list.
     #[serde(default, rename = "initial_cluster", alias = "founders")]
     pub initial_members: Vec<ListedMember>,
     /// The peer URLs in the flags, if the member is running and its cluster registers it under different ones.
@@ -47,11 +47,12 @@ pub(crate) struct MemberReport {
     /// act on it.
     #[serde(default)]
     pub may_force: bool,
-    /// The data directory's member is registered under other peer URLs. Unlike `UnopenedReason::Misplaced`, this is
-    /// also set while the member is fenced.
+    /// The data directory's member is registered under other peer URLs than the flags specify. Unlike
+    /// `UnopenedReason::Misplaced`, this is also set while a split brain keeps the member from serving.
     #[serde(default)]
     pub is_misplaced: bool,
-    /// The process has `--standby`, which the operator must remove before using `--continue-alone`.
+    /// The process runs as a permanent learner with `--standby`. The operator must remove that flag before a forced
+    /// recovery with `--continue-alone`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_standby_flag: bool,
 }
@@ -83,7 +84,7 @@ pub(crate) enum DirContents {
         /// The peer URLs in the process's `--initial-cluster`, if the process is itself an initial member.
         #[serde(rename = "founders")]
         initial_urls: Vec<String>,
-        /// The only plan with which the process may bootstrap a cluster next.
+        /// The only set of initial members and initial data with which the process may bootstrap a cluster next.
         plan: Option<BootstrapPlan>,
     },
     /// The directory holds a member that has not opened or received its data yet.
@@ -117,7 +118,8 @@ pub(crate) struct ClusterView {
     pub accepts_learner: bool,
     /// The term and index of the last entry in the reporting member's log. Zeros until the member has read its data.
     pub last_entry: (u64, u64),
-    /// Set if the reporting member bootstrapped the cluster in auto mode.
+    /// The plan that the initial members agreed on, if the reporting member bootstrapped the cluster with
+    /// `--initial-cluster-state=auto`.
     #[serde(rename = "founded")]
     pub bootstrap_plan: Option<BootstrapPlan>,
     pub lineage: Option<Lineage>,
@@ -141,7 +143,8 @@ pub(crate) struct ClusterView {
     /// When the reporting member's WAL was last modified before startup, as an upper bound for its last write. Only
     /// shown to operators.
     pub written_before: Option<u64>,
-    /// The `--resume` codes of the conflicting clusters that can no longer fence the reporting member.
+    /// The codes that an operator has passed to `--resume`. Each identifies the other side of a split brain, which can
+    /// no longer make the reporting member stop serving.
     #[serde(rename = "resumed")]
     pub resume_codes: BTreeSet<u64>,
     /// The size of the reporting member's data.
@@ -170,7 +173,8 @@ pub(crate) struct ListedMember {
     pub name: String,
     pub urls: Vec<String>,
     pub is_learner: bool,
-    /// Omitted from the JSON when false, so that `auto.json` is unchanged for clusters without a standby.
+    /// The member is a permanent learner. Omitted from the JSON when false, so that `auto.json` is unchanged for
+    /// clusters without one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_standby: bool,
 }
@@ -205,8 +209,8 @@ pub(super) struct ReportedMember<'a> {
 }
 
 impl MemberReport {
-    /// Builds the report of a running member from its live `view`. `self` is the last report of the startup decision,
-    /// which supplies the fields from the persisted state.
+    /// Builds the status report of a running member from its live `view` of the cluster. `self` is the report that
+    /// startup last published, which supplies the fields that come from `auto.json`.
     pub fn running(mut self, mut view: ClusterView) -> Self {
         let stored = self.stored_view.take().unwrap_or_default();
         if let Some(entry) = view.member(view.member_id).filter(|_| view.has_data()) {
@@ -326,8 +330,8 @@ impl ClusterView {
         self.lineage.as_ref().map_or(&[], |lineage| &lineage.recoveries)
     }
 
-    /// Counts the forced recoveries that an operator marked as a drill. A drill has a higher count than the cluster it
-    /// was copied from.
+    /// Counts the forced recoveries that an operator marked as a drill (a rehearsal on a copy). Such a copy has a
+    /// higher count than the cluster it was copied from.
     pub fn drill_count(&self) -> usize {
         self.recoveries().iter().filter(|recovery| recovery.is_drill).count()
     }

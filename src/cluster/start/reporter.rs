@@ -1,5 +1,6 @@
 //! Builds a member's view of its cluster, either from its metadata files or from the running server. Running members
-//! publish reports outside auto mode as well, so that a cluster can switch to auto mode one member at a time.
+//! publish status reports even without `--initial-cluster-state=auto`, so that a cluster can switch to that mode one
+//! member at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::state::mvcc::Reader;
 use crate::storage::datadir::{KnownMembers, MemberIdentity};
 use crate::wire::etcdserverpb::Member;
 
-/// How long a report waits for a majority to confirm the leader.
+/// How long building a status report waits for a majority to confirm the leader.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Reporter {
@@ -28,7 +29,7 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    /// Returns the report for an HTTP request with the query string `query`.
+    /// Returns this running member's status report, for a peer's HTTP request with the query string `query`.
     pub async fn report(&self, query: Option<&str>) -> MemberReport {
         let view = self.local_view().await;
         self.status.report(query).running(view)
@@ -61,8 +62,8 @@ impl Reporter {
         }
     }
 
-    /// In auto mode, returns why this member is not ready. Returns `None` for a serving voter or standby, and outside
-    /// auto mode.
+    /// Returns why this member is not ready. Returns `None` for a serving voter or standby (permanent learner), and
+    /// always without `--initial-cluster-state=auto`.
     pub fn why_not_ready(&self) -> Option<String> {
         let reason = self.status.is_auto().then(|| self.status.reason())?;
         reason.or_else(|| match self.members.get(self.identity.member) {

@@ -13,7 +13,7 @@ use crate::base::systemd;
 use crate::cluster::peers::add_caller_urls;
 
 const STARTING: &str = "this member is opening its data, or waiting to sync with a leader";
-/// An unchanged reason is logged again after this time.
+/// While a member keeps waiting for the same reason, that reason is logged again after this time.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
 /// The shared startup status of this process. Clones are cheap and share it. It needs a lock, because probes and polls
@@ -21,7 +21,7 @@ const REPEAT_AFTER: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub(crate) struct StartStatus(Arc<Mutex<Shared>>);
 
-/// Why a standby of an etcd cluster cannot provide a complete backup.
+/// Why a standby (a permanent learner) in an etcd cluster cannot provide a complete backup.
 #[derive(Clone, PartialEq)]
 pub(crate) struct StandbyFault {
     /// The name of the `/readyz` check that fails.
@@ -94,7 +94,8 @@ impl StartStatus {
         self.0.lock().is_auto
     }
 
-    /// Returns the last published report for an HTTP request, and records the callback URL in `query`, if any.
+    /// Returns this process's last published status report, for a peer's HTTP request. If `query` has a URL at which
+    /// that peer wants to be polled in return, records it.
     pub fn report(&self, query: Option<&str>) -> MemberReport {
         self.record_caller(query.and_then(callback_url_in).into_iter().collect());
         self.0.lock().report.clone()
@@ -160,7 +161,8 @@ impl StartStatus {
 }
 
 impl WaitLog {
-    /// Logs `reason` if it has changed or is due to be repeated. Returns how long the reason has been unchanged.
+    /// Logs why the member is waiting, if `reason` has changed or is due to be repeated. Returns how long the reason
+    /// has been unchanged.
     pub fn log(&mut self, reason: &str) -> Duration {
         let now = Instant::now();
         let since = match self.times.filter(|_| self.reason == reason) {

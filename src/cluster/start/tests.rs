@@ -29,8 +29,8 @@ use crate::tests::seeds::{cases, seed};
 use process::SimulatedProcess;
 use replica::Replica;
 
-/// The number of simulated hosts. The production cluster uses up to five. The last is for a second cluster or a
-/// standby.
+/// The number of simulated hosts. The production cluster uses up to five. The last is for a second cluster or a standby
+/// (a permanent learner).
 const HOSTS: usize = 6;
 const SPARE: usize = HOSTS - 1;
 const RUNS: u64 = 100;
@@ -122,7 +122,8 @@ struct World {
     /// `--initial-cluster` always lists only the first host.
     lists_one_member: bool,
     has_faults: bool,
-    /// The spare host runs with `--standby`, until a recovery code is set.
+    /// The host outside the production cluster runs as a permanent learner with `--standby`, until `--continue-alone`
+    /// is set.
     has_standby: bool,
     conflict: Option<address_conflicts::AddressConflict>,
     /// The hosts that must keep serving, whatever else responds at their cluster's addresses.

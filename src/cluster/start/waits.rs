@@ -292,8 +292,8 @@ pub(crate) enum Wait {
     StandbyHasSpentCode,
 }
 
-/// Returns the first half of the message for `Wait::MisplacedWithoutQuorum`. After an address change, it omits the
-/// advice to run `member update`, which needs a quorum.
+/// Returns the message for a member that is not at its registered peer URLs, for use when the quorum is lost as well.
+/// After an address change, it omits the advice to run `member update`, which needs a quorum.
 fn without_quorum(misplacement: &Wait) -> String {
     match misplacement {
         Wait::ChangedAddress { found, .. } => {
@@ -303,8 +303,8 @@ fn without_quorum(misplacement: &Wait) -> String {
     }
 }
 
-/// Returns the last-resort remedy in the message for `Wait::NoMajority`. `revision` is the survivor's revision, and
-/// `saved` is the backup's.
+/// Returns the last-resort advice for an operator whose cluster has lost its quorum: force a recovery of `survivor`, or
+/// restore the backup if it is newer. `revision` is the survivor's revision, and `saved` is the backup's.
 pub(super) fn remedy_for_loss(survivor: &MemberReport, code: &str, revision: i64, saved: i64) -> String {
     let name = &survivor.name;
     let suffix = if survivor.is_misplaced { MOVED_SUFFIX } else { "" };

@@ -119,7 +119,7 @@ impl UnaryCall for moving::MoveStatusRequest {
 impl UnaryCall for moving::SetMixedRequest {
     type Response = moving::SetMixedResponse;
     const PATH: &str = "/decklogmove.Move/SetMixed";
-    // The request is safe to retry, because setting the same mode twice does no harm.
+    // `SetMixed` is safe to retry, because setting the same mode twice does no harm.
     const IS_REPEATABLE: bool = true;
 }
 
@@ -132,7 +132,7 @@ impl UnaryCall for size::GetSizeRequest {
 impl UnaryCall for size::SetSizeRequest {
     type Response = size::SizeResponse;
     const PATH: &str = "/decklogsize.Size/SetSize";
-    // `decklog resize` retries this request itself, so that it can show the reason for a failure while it waits.
+    // `decklog resize` retries `SetSize` itself, so that it can show why an attempt failed while it waits.
     const IS_REPEATABLE: bool = WRITE;
 }
 

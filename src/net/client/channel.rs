@@ -32,8 +32,8 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first byte of a TLS alert record.
 const TLS_ALERT: u8 = 0x15;
 const USE_TLS: &str = "use https:// or --cacert";
-/// A hint for closed connections. Docker's proxy accepts a connection to a published port, and closes it if the
-/// container does not listen there.
+/// Advice in the error for a connection that the server accepted and then closed. Docker's proxy accepts a connection
+/// to a published port, and closes it if the container does not listen there.
 const CHECK_LISTENER: &str =
     "If it runs in a container, check that --listen-client-urls includes a non-loopback address";
 
@@ -71,7 +71,8 @@ impl ChannelOptions {
     }
 
     pub(crate) fn tls(&self) -> &Tls {
-        // The default is loaded lazily, because reading the system's CAs takes longer than a whole command without TLS.
+        // The default TLS settings are loaded lazily, because reading the system's CAs takes longer than a whole
+        // command without TLS.
         static DEFAULT: LazyLock<Tls> =
             LazyLock::new(|| TlsArguments::default().load().expect("only the files of flags can fail"));
         self.tls.as_ref().unwrap_or_else(|| &DEFAULT)
@@ -216,8 +217,8 @@ impl AsyncRead for PrefaceWatcher {
         let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
         let Some(report) = self.report.take() else { return Poll::Ready(read) };
         let preface = read.and_then(|()| match buffer.filled().get(before) {
-            // The preface is a SETTINGS frame. A frame starts with its length, and this frame is short, so its first
-            // byte is 0.
+            // A server's HTTP/2 preface is a SETTINGS frame. A frame starts with its length, and this frame is short,
+            // so its first byte is 0.
             Some(0) => Ok(()),
             Some(&TLS_ALERT) => {
                 Err(io::Error::new(ErrorKind::InvalidData, format!("the server expects TLS: {USE_TLS}")))

@@ -38,7 +38,8 @@ impl EtcdClient {
             if let Ok(found) = timeout(REPORT_INTERVAL, &mut found).await {
                 break found;
             }
-            // Without a call timeout, these warnings are the only indication of why the command hangs.
+            // Warn about the endpoints' connection failures. Without a call timeout, nothing else shows why the command
+            // hangs.
             if self.call_timeout.is_none() && reported != self.failures() {
                 reported = self.failures();
                 for failure in reported.lines() {

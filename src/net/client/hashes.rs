@@ -12,9 +12,10 @@ use crate::wire::etcdserverpb as pb;
 
 /// The timeout for a call that reads all of a member's data.
 pub(crate) const FULL_SCAN_TIMEOUT: Duration = Duration::from_secs(300);
-/// How often to try for comparable hashes. An attempt fails if a compaction happens between the hashes of two members.
+/// The maximum number of attempts to get comparable data hashes from all members. An attempt fails if a compaction
+/// happens between the hashes of two members.
 const ATTEMPTS: usize = 3;
-/// How long to wait for a standby to reach the revision that the voters have hashed.
+/// How long to wait for a standby (a permanent learner) to reach the revision that the voters have hashed.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -52,9 +53,9 @@ pub(crate) async fn comparable_hashes(members: &[&EtcdClient]) -> Result<Option<
     Ok(None)
 }
 
-/// Returns a standby's hash that is comparable with the `voter` hash, or its latest hash if `voter` is `None`. Standbys
-/// are queried after the voters, so that their lag can neither spoil the voters' comparison nor make etcd hash its data
-/// again.
+/// Returns the hash of a standby (a permanent learner) that is comparable with the `voter` hash, or its latest hash if
+/// `voter` is `None`. Standbys are queried after the voters, so that their lag can neither spoil the voters' comparison
+/// nor make etcd hash its data again.
 pub(crate) async fn standby_hash(standby: &EtcdClient, voter: Option<DataHash>) -> Option<DataHash> {
     let Some(voter) = voter else { return hash(standby, 0).await };
     let catch_up = async {

@@ -67,8 +67,8 @@ pub(super) async fn abort_on_leader_loss<T>(
             if let Err(status) = ClusterClient::new(session.channel.clone()).member_list(check).await {
                 match FailureKind::of(&status) {
                     FailureKind::NoLeader => return status,
-                    // Stop checking after any other error. Without a token, each further check would add another denied
-                    // request to the member's audit log.
+                    // Stop checking for a lost leader after any other error. Without a token, each further check would
+                    // add another denied request to the member's audit log.
                     _ => std::future::pending().await,
                 }
             }

@@ -27,7 +27,7 @@ pub(crate) struct MemberResponse {
     /// A client that is connected to this member only.
     pub(crate) client: EtcdClient,
     pub(crate) status: pb::StatusResponse,
-    /// Decklog's migration status, or `None` if the member runs etcd.
+    /// The member's report on a migration between etcd and Decklog, or `None` if the member runs etcd.
     pub(crate) decklog: Option<MoveStatusResponse>,
 }
 

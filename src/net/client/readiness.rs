@@ -13,7 +13,8 @@ use crate::net::{HttpConnection, Target, Tls};
 /// connection attempt waits for this request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
-/// The length at which a reason is truncated. The longest real reasons include a remedy and a list of members.
+/// The length at which a server's reason for not being ready is truncated. The longest real reasons include a remedy
+/// and a list of members.
 const MAX_REASON_CHARS: usize = 4000;
 
 /// The reason that a server gives for not being ready, as one printable line.
@@ -37,7 +38,7 @@ impl NotReady {
         Self::from_response(response.status(), &String::from_utf8_lossy(response.body()))
     }
 
-    /// Returns the reason if `check` is the first readiness check that failed.
+    /// Returns why the readiness check named `check` failed, if it is the first one that `/readyz` lists as failed.
     pub(crate) fn reason_of(&self, check: &str) -> Option<&str> {
         self.0.strip_prefix(check)?.strip_prefix(" failed: ")
     }

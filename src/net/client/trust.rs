@@ -23,7 +23,8 @@ pub(crate) enum TrustPolicy {
 }
 
 impl TrustPolicy {
-    /// Returns the policy for the given flags. `all_members` is the value of `--cluster`.
+    /// Returns which servers may receive the user's password or token under the given flags. `all_members` is the value
+    /// of `--cluster`.
     pub(crate) fn from_flags(all_members: bool, tls: &TlsArguments) -> Self {
         match (all_members, tls.insecure_skip_tls_verify) {
             (true, _) => Self::AllMembers,

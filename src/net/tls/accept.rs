@@ -35,8 +35,8 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// Why a connection was rejected, as a one-line message for operators that includes the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
-    /// The client disconnected without a TLS alert, as a port probe does, or a member that uses another connection
-    /// instead. A client that rejects this server's certificate sends an alert instead.
+    /// The client disconnected during the handshake without a TLS alert. Port probes do that, and so do members that
+    /// have chosen another connection. A client that rejects the server's certificate does send an alert.
     #[error("the client closed the connection during the TLS handshake")]
     Left,
     #[error("the client did not finish the TLS handshake within {} s", TIMEOUT.as_secs())]

@@ -35,6 +35,8 @@ impl TlsArguments {
     /// flattened struct would also apply to the fields after that struct.
     pub(crate) const HELP_HEADING: &str = "Connection options";
 
+    /// Builds the TLS settings from these flags, and reads the files that they specify.
+    ///
     /// # Errors
     /// When a file cannot be used.
     pub fn load(&self) -> Result<Tls, Error> {

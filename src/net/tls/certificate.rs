@@ -15,12 +15,14 @@ pub struct Certificate {
     pub not_after: SystemTime,
 }
 
-/// The bytes are not a certificate.
+/// The error for bytes that cannot be parsed as an X.509 certificate.
 #[derive(Debug, thiserror::Error)]
 #[error("it is not a certificate: {0}")]
 pub struct InvalidCertificate(String);
 
 impl Certificate {
+    /// Parses a DER-encoded certificate.
+    ///
     /// # Errors
     /// When the bytes are not a certificate.
     pub fn read(der: &[u8]) -> Result<Self, InvalidCertificate> {

@@ -57,8 +57,8 @@ impl ChainExpiry {
 }
 
 impl<'a> Search<'a> {
-    /// Returns the best continuation of `path` from its last certificate upwards: a trusted one if possible, and then
-    /// the one that expires last.
+    /// Finds the best way to extend the certification `path` towards a root, and returns its expiry. A path that
+    /// reaches a trusted CA is preferred, and after that the one that expires last.
     fn best(&mut self, path: &[&'a X509Certificate<'a>]) -> PathExpiry<'a> {
         let child = *path.last().expect("a path begins with the leaf");
         let mut above = Vec::new();

@@ -131,6 +131,8 @@ pub fn public_key(file: &NamedFile) -> Result<Vec<u8>, Error> {
     Ok(parsed.1.public_key().raw.to_vec())
 }
 
+/// Reads all certificate revocation lists in a file.
+///
 /// # Errors
 /// See `Error`. `Missing` if the file has no revocation list.
 pub fn revocation_lists(file: &NamedFile) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
@@ -138,8 +140,8 @@ pub fn revocation_lists(file: &NamedFile) -> Result<Vec<CertificateRevocationLis
     if is_der(&bytes) {
         return Ok(vec![bytes.into()]);
     }
-    // A malformed list is an error and is never skipped, because the certificates that it revokes would be accepted
-    // again.
+    // A malformed revocation list is an error and is never skipped, because the certificates that it revokes would be
+    // accepted again.
     let blocks = pem_blocks(file, &bytes, "revocation list", |label| label == "X509 CRL")?;
     blocks.into_iter().map(|block| block.der.map(Into::into).ok_or_else(|| truncated(file))).collect()
 }
@@ -214,6 +216,8 @@ fn contains(bytes: &[u8], text: &str) -> bool {
     String::from_utf8_lossy(bytes).contains(text)
 }
 
+/// Reads the raw contents of a file that holds certificates, revocation lists, a key or a secret.
+///
 /// # Errors
 /// When the file cannot be read, or is too long for a file of certificates.
 pub fn read(file: &NamedFile) -> Result<Vec<u8>, Error> {

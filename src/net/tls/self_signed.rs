@@ -67,7 +67,7 @@ fn generate(hosts: &[String], validity: Duration) -> Result<(String, String), rc
 /// Writes the key and then the certificate, so that an interrupted write never leaves a new certificate next to the old
 /// key.
 fn write(directory: &Path, pair: &KeyPair, certificate: &str, key: &str) -> io::Result<()> {
-    // This call may create the data directory itself, so it must use private permissions.
+    // Creating the certificate's directory may also create the data directory, so use private permissions.
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     for (file, text) in [(&pair.key, key), (&pair.certificate, certificate)] {
         whole_file::replace(&file.path, &file.path.with_extension("new"), text.as_bytes())?;

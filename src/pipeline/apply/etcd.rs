@@ -32,7 +32,7 @@ pub(crate) struct EtcdSettings {
     /// This member's `--max-learners`. `None` if the member list is not needed, as in `decklog rescue`. Entries with an
     /// uncertain effect on the member list then do not stop `apply`.
     pub max_learners: Option<usize>,
-    /// The marker file that records writes to etcd's v2 API. Only a standby has one.
+    /// The marker file that records writes to etcd's v2 API. Only a standby (a permanent learner) has one.
     pub v2_data: Option<V2DataMark>,
 }
 
@@ -75,7 +75,8 @@ impl Applier {
     }
 
     /// Handles an entry that may be a write to etcd's v2 store, which Decklog ignores. Logs a warning for the first
-    /// such write, and sets a standby's marker file unless the write is a deletion.
+    /// such write. Unless the write is a deletion, a standby (a permanent learner) also records in a marker file that
+    /// v2 data exists.
     pub(super) fn report_v2_write(&mut self, data: &bytes::Bytes) {
         let Some(write) = command::etcd::v2_write(data).filter(|write| write.method != "SYNC") else {
             return;
@@ -92,16 +93,16 @@ impl Applier {
         }
     }
 
-    /// Executes the command of an entry in etcd's format. The outer error means that the entry is ambiguous. The state
-    /// is then unchanged.
+    /// Executes the command of an entry in etcd's format. The outer error means that the entry is ambiguous: the effect
+    /// that it had in etcd cannot be determined. The state is then unchanged.
     pub(super) fn apply_etcd_command(
         &mut self,
         position: LogPosition,
         proposer: Proposer,
         command: Command,
     ) -> Result<Result<Outcome, Failure>, Error> {
-        // An entry proposed in etcd's format may be applied after the migration is finalized. Decklog's own rules then
-        // apply.
+        // An entry proposed in etcd's format may be applied after the migration from etcd is finalized. Decklog's own
+        // rules then apply.
         let Some(bounds) = self.tables.members.now().mixed().map(EtcdPatch::bounds) else {
             return Ok(self.command(command));
         };
@@ -121,8 +122,8 @@ impl Applier {
     }
 
     /// Runs etcd's alarm and permission checks, and returns the result on which all candidate etcd versions agree. The
-    /// candidates are `oldest..=newest` or, if those differ, the versions that this member has seen. Fails if the entry
-    /// is ambiguous.
+    /// candidates are `oldest..=newest` or, if those two disagree, the versions that this member has seen. Fails if
+    /// etcd's result cannot be determined.
     fn check_across_versions(
         &self,
         position: LogPosition,
@@ -135,7 +136,8 @@ impl Applier {
         if let Kind::Txn(txn) = kind
             && self.checks_permissions()
             && auth::has_empty_range(txn)
-            // The result of an anonymous request never depends on etcd's permission tree.
+            // etcd's result for an empty range depends on the user's permission interval tree, but an anonymous request
+            // has no such tree.
             && !identity.user.is_empty()
             && self.tables.auth.now().check_admin(identity).is_err()
             && check(oldest).is_ok()
@@ -284,8 +286,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Grants a lease. If the ID has a placeholder because keys refer to it without etcd having the lease, the grant
-    /// succeeds and takes over those keys, as etcd does at its next restart.
+    /// Grants a lease. If keys already refer to the ID although etcd has no such lease, Decklog holds a placeholder
+    /// lease for them. The grant then succeeds and takes over those keys, as etcd does at its next restart.
     fn grant_as_etcd(&mut self, id: i64, ttl: i64) -> Result<Outcome, Failure> {
         let (leases, lease) = (&self.tables.leases, LeaseId(id));
         let keys =

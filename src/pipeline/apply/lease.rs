@@ -32,8 +32,8 @@ impl Applier {
     }
 
     pub(super) fn lease_checkpoint(&mut self, request: &pb::LeaseCheckpointRequest) -> Outcome {
-        // A mixed cluster stores no checkpoints. An etcd leader renews leases without clearing them, so a stale
-        // checkpoint could expire a lease early.
+        // A cluster that may contain etcd members stores no lease checkpoints. An etcd leader renews leases without
+        // clearing their checkpoints, so a stale one could expire a lease early.
         let is_mixed = self.tables.members.now().mixed().is_some();
         for checkpoint in &request.checkpoints {
             let remaining = if is_mixed { 0 } else { checkpoint.remaining_ttl };

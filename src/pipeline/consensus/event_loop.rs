@@ -42,11 +42,11 @@ pub(crate) use delivery::DirectApply;
 
 /// The maximum number of requests in the loop's inbox. Further requests are refused, and their callers retry.
 pub(super) const MAX_QUEUED_REQUESTS: usize = 16 * 1024;
-/// Additional inbox capacity for batches of peer messages.
+/// The additional capacity that the consensus loop's inbox has for batches of peer messages.
 const MAX_QUEUED_MESSAGES: usize = 4096;
 /// The capacity of the queue to `apply`, in batches. Further batches wait, in order, in `Loop::backlog`.
 const MAX_QUEUED_BATCHES: usize = 256;
-/// The bytes of requests and messages after which an iteration handles no further events.
+/// One iteration of the consensus loop handles no further events after this many bytes of requests and messages.
 const MAX_ITERATION_BYTES: usize = super::node::MAX_STEP_BYTES;
 /// How long the leader waits for the first majority that it contacted in a ReadIndex round before it contacts all
 /// members.
@@ -219,7 +219,7 @@ impl Loop {
             refusals: RefusalLog::default(),
         };
         this.members_changed();
-        // Publish the status here, so that it is valid before the first event.
+        // Publish the raft status now, so that it is valid before the loop handles its first event.
         this.publish_status(Some(this.node.committed()));
         (this, LoopParts { handle, stopper: Stopper(event_sender), committed: committed_receiver })
     }
@@ -282,7 +282,8 @@ impl Loop {
         let threshold = (!self.node.is_only_voter()).then_some(self.options.election_timeout);
         self.progress.stall_detector.set_threshold(threshold);
         self.members_changed_at = self.node.committed().index;
-        // Update the shortcut before the next step sends entries to a new member, which could apply them first.
+        // Decide again whether reads may skip the ReadIndex round, before the next step sends entries to a new member,
+        // which could apply them first.
         self.update_read_shortcut();
     }
 

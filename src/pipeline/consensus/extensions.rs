@@ -22,11 +22,13 @@ use super::health::DiskHealth;
 use crate::base::ids::{LogIndex, Term};
 use crate::wire::peer::RaftMessage;
 
-/// What the leader reports in a heartbeat, so that the follower can decide whether it is unhealthy.
+/// What the leader reports in a heartbeat, so that the follower can decide whether it is unhealthy, and so must appear
+/// down to clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LeaderReport {
     pub progress: LeaderProgress,
-    /// The voters other than the recipient form a majority that responds and is not degraded.
+    /// The voters other than the heartbeat's recipient form a majority that responds and has no full, failing or
+    /// stalled disk.
     pub peers_have_quorum: bool,
 }
 
@@ -34,7 +36,7 @@ pub(super) struct LeaderReport {
 pub(super) enum LeaderProgress {
     /// The leader runs etcd or an earlier release, which do not report their applied index.
     Unreported,
-    /// The leader is blocked on its own store. Encoded as index 1, which every follower has.
+    /// The leader is blocked on its own store. Encoded as an applied index of 1, which every follower has reached.
     Blocked,
     Applied(LogIndex),
 }
@@ -44,7 +46,8 @@ pub(super) enum LeaderProgress {
 pub(super) struct RetentionHint {
     /// The oldest entry that any lagging member still needs.
     pub oldest: Option<LogIndex>,
-    /// A bitmap of the members that need a snapshot regardless of what is retained, in the order of their IDs.
+    /// A bitmap of the members that need a snapshot regardless of which WAL segments are retained, in the order of
+    /// their IDs.
     pub needs_snapshot: u64,
 }
 
@@ -55,8 +58,8 @@ pub(super) struct FollowerReport {
     /// Disk latencies. They are sent only with `DiskHealth::Good`, because earlier releases take any nonzero latency to
     /// mean good disk health.
     pub disks: DiskLatencies,
-    /// The follower has `--avoid-leading`. Encoded as index 1, because a leader drops a response whose index is beyond
-    /// its log.
+    /// The follower has `--avoid-leading`. Encoded as 1 in the response's `index` field, because a leader drops a
+    /// response whose index is beyond its log.
     pub avoids_leading: bool,
 }
 

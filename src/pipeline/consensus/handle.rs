@@ -31,7 +31,8 @@ use crate::wire::peer::RaftMessage;
 const MAX_QUEUED_PROPOSAL_BYTES: usize = 256 << 20;
 /// The maximum bytes of peer messages in the loop's inbox. An empty inbox accepts one larger batch.
 const MAX_QUEUED_MESSAGE_BYTES: usize = 128 << 20;
-/// Inbox slots reserved for essential commands, as defined by `is_essential`.
+/// Slots in the consensus loop's inbox that are reserved for lease expiries and checkpoints, compactions and alarm
+/// changes.
 const RESERVED_REQUESTS: usize = 1024;
 /// The delay before a request retries after finding a queue full.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -133,7 +134,7 @@ impl Handle {
     }
 
     /// Queues a command for the raft log without waiting, behind all commands queued earlier. Dropping the result
-    /// before raft accepts the command cancels it, unless the command sets `only_in_term`.
+    /// before raft accepts the command cancels it, unless the command is restricted to one term (`only_in_term`).
     ///
     /// # Errors
     /// `TooLarge`, `TooManyRequests`, `Stopped`.
@@ -141,7 +142,8 @@ impl Handle {
         self.send(command, LoopEvent::Proposal)
     }
 
-    /// Proposes a membership change and waits for its outcome. Requires the leader, except in a mixed cluster.
+    /// Proposes a membership change and waits for its outcome. Requires the leader, except in a cluster that may
+    /// contain etcd members.
     ///
     /// # Errors
     /// See `propose`; `NotLeader`.
@@ -154,7 +156,8 @@ impl Handle {
         command: &Command,
         event: fn(Proposal) -> LoopEvent,
     ) -> Result<SubmittedCommand<'_>, ConsensusError> {
-        // A standby may have wrong data or flags, so it may propose nothing except its own name.
+        // A standby (a permanent learner) may have wrong data or flags, so it may propose nothing except its own member
+        // attributes.
         if self.progress.is_standby() && !matches!(command.kind, Some(Kind::MemberAttributes(_))) {
             return Err(ConsensusError::NotLeader);
         }

@@ -26,11 +26,12 @@ const MIN_STALL_TIME: Duration = Duration::from_secs(5);
 /// A member still counts as slow for this many election timeouts after a disk fault or delay, because the problem may
 /// recur.
 const RECOVERY_TIMEOUTS: u32 = 10;
-/// A degraded member campaigns only after this many election timeouts without a leader. It must campaign eventually,
-/// because it may be the only member with all entries.
+/// A member with a full, failing or stalled disk campaigns only after this many election timeouts without a leader. It
+/// must campaign eventually, because it may be the only member with all entries.
 const CAMPAIGN_DELAY_TIMEOUTS: u32 = 2;
-/// An unhealthy member serves clients again only once its lag is below this. With one threshold for both directions, a
-/// member that is too slow for the load would repeatedly drop and readmit its clients.
+/// A member that rejects clients as unhealthy serves them again only once it lags the leader by less than this. With
+/// one threshold for both directions, a member that is too slow for the load would repeatedly drop and readmit its
+/// clients.
 const RECOVERED_LAG: Duration = Duration::from_secs(1);
 
 /// How suitable a member's disks make it for leadership, ordered from best to worst.
@@ -42,8 +43,8 @@ pub(crate) enum DiskHealth {
     Unknown,
     Slow,
     Degraded,
-    /// The member is degraded because its store's disk is full. Further entries use up the space that it has reserved
-    /// for deletions.
+    /// The member should not lead, because its store's disk is full. Further entries use up the space that it has
+    /// reserved for deletions.
     DegradedAndFull,
 }
 
@@ -83,8 +84,8 @@ pub(super) struct DiskFacts {
 pub(super) struct Verdict {
     pub fault: Option<DiskFault>,
     pub disk_health: DiskHealth,
-    /// If this member leads, it should transfer leadership to one that is neither slow nor degraded. The successor is
-    /// always strictly better, so leadership does not rotate when all disks are faulty.
+    /// If this member leads, it should transfer leadership to one whose disks are neither slow nor faulty. The
+    /// successor is always strictly better, so leadership does not rotate when all disks are faulty.
     pub should_transfer: bool,
     /// The store has been blocked for less than an election timeout. Only then does a leader report its applied index,
     /// against which followers measure their lag.
@@ -106,8 +107,9 @@ pub(super) fn evaluate(facts: &Facts, previous: &Verdict) -> Verdict {
     let Facts { now, election_timeout, disks, .. } = *facts;
     let recovery = RECOVERY_TIMEOUTS * election_timeout;
     let fault = disks.fault(MIN_STALL_TIME.max(STALL_TIMEOUTS * election_timeout));
-    // This threshold is far below `MIN_STALL_TIME`. If a shared disk stalls, the followers therefore become slow before
-    // the leader becomes degraded, and no pointless transfer occurs.
+    // A member reports itself as slow after waiting one election timeout for its store, long before the disk counts as
+    // stalled. If a shared disk stalls, the followers are therefore slow before the leader seeks a successor, and no
+    // pointless transfer occurs.
     let is_progressing = disks.store_wait < election_timeout;
     let is_delayed = fault.is_some() || disks.loop_stalled || !is_progressing;
     let slow_until = if is_delayed { now + recovery } else { previous.slow_until };
@@ -117,8 +119,8 @@ pub(super) fn evaluate(facts: &Facts, previous: &Verdict) -> Verdict {
         _ if now < slow_until || facts.apply_is_behind => DiskHealth::Slow,
         _ => DiskHealth::Good,
     };
-    // After a stalled iteration, the next fsync may take as long, so seek a transfer for one election timeout. The
-    // followers need that time to report whether they also stalled.
+    // After a stalled loop iteration, the next fsync may take as long, so try to transfer leadership for one election
+    // timeout. The followers need that time to report whether they also stalled.
     let transfer_until = if disks.loop_stalled { now + election_timeout } else { previous.transfer_until };
     let should_transfer = disk_health.is_degraded() || now < transfer_until;
     let defers_campaign =
@@ -128,10 +130,10 @@ pub(super) fn evaluate(facts: &Facts, previous: &Verdict) -> Verdict {
     // little by being rejected.
     let max_lag = if previous.is_unhealthy { RECOVERED_LAG } else { facts.request_timeout };
     let is_behind = facts.lag.is_some_and(|lag| lag >= max_lag);
-    // A full disk needs no lag as evidence: an etcd member would have crashed, and its clients would have failed over
-    // immediately.
+    // A member with a full disk may reject clients even without lagging: an etcd member would have crashed, and its
+    // clients would have failed over immediately.
     let is_full = disks.store_is_full || disks.wal_shortage.is_some();
-    // A learner is never unhealthy, because its clients chose it deliberately.
+    // A learner never rejects clients as unhealthy, because they chose it deliberately.
     let is_unhealthy = !facts.is_learner && (is_behind || is_full && facts.peers_have_quorum);
     Verdict {
         fault,

@@ -174,7 +174,7 @@ pub struct Node {
     standby: StandbyChecks,
     /// Each follower's latest health report, with the tick at which it arrived.
     reports: BTreeMap<MemberId, (FollowerReport, u64)>,
-    /// The degraded followers that were sent entries, and may not have accepted them.
+    /// The followers with a full, failing or stalled disk that were sent entries, and may not have accepted them.
     stalls: BTreeMap<MemberId, Stall>,
     /// The last tick at which this member did not lead.
     followed_until: u64,

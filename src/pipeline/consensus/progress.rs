@@ -69,7 +69,8 @@ pub struct Progress {
     pub(crate) standby: StandbyState,
     pub(crate) store_thread: WatchedThread,
     pub(crate) apply_thread: WatchedThread,
-    /// The consensus thread is applying entries itself, and so may be blocked reading the store.
+    /// The consensus thread is applying entries itself instead of passing them to the apply thread, and so may be
+    /// blocked reading the store.
     pub(super) applies_directly: AtomicBool,
     /// The leader that another thread found by polling peers while the loop was blocked on its disk, or 0.
     polled_leader: AtomicU64,
@@ -88,8 +89,8 @@ pub struct Progress {
     pub(super) lags: Mutex<Vec<(MemberId, u64)>>,
     /// The last entry in the raft log when this member last had no leader. Updated only while there is no leader.
     pub(super) last_entry_without_leader: Mutex<LogPosition>,
-    /// The latest term in which each peer is known to have voted, by member ID. Locked once per vote and once per
-    /// startup report.
+    /// The latest term in which each peer is known to have voted, by member ID. Locked once per vote, and whenever this
+    /// member builds the report on its cluster that starting peers read.
     pub(super) votes: Mutex<BTreeMap<u64, u64>>,
     pub(super) lease_changes: LeaseChanges,
     /// The applied membership.
@@ -143,7 +144,7 @@ impl Progress {
         self.stall_detector.clock().sleep(time).await;
     }
 
-    /// Connects the applied membership. Called once, at startup.
+    /// Stores the handle to the membership that `apply` maintains. Called once, at startup.
     pub(crate) fn set_members(&self, members: &Members) {
         self.members.get_or_init(|| members.clone());
     }
@@ -191,12 +192,14 @@ impl Progress {
         self.may_revoke_after(lease, self.applied().index)
     }
 
-    /// Checks whether an entry after `index` may revoke `lease`. Valid only under the conditions of `may_revoke`.
+    /// Checks whether an entry after `index` may revoke `lease`. The result is valid only on a leader that has applied
+    /// an entry from its term, and that still leads afterwards.
     pub(crate) fn may_revoke_after(&self, lease: LeaseId, index: LogIndex) -> bool {
         self.lease_changes.revocations.newest(lease) > index
     }
 
-    /// Checks whether an unapplied entry may grant `lease`. Valid only under the conditions of `may_revoke`.
+    /// Checks whether an unapplied entry may grant `lease`. The result is valid only on a leader that has applied an
+    /// entry from its term, and that still leads afterwards.
     pub(crate) fn may_grant(&self, lease: LeaseId) -> bool {
         self.lease_changes.grants.newest(lease) > self.applied().index
     }
@@ -332,8 +335,8 @@ impl Progress {
         self.health.fault()
     }
 
-    /// Updates the health verdict while the loop is blocked on its disk and cannot do so itself. Another thread calls
-    /// this once a second, with the leader that it found by polling peers.
+    /// Evaluates this member's health while the consensus loop is blocked on its disk and cannot do so itself. Another
+    /// thread calls this once a second, with the leader that it found by polling peers.
     pub(crate) fn check_stalled_loop(&self, leader: Option<RemoteLeader>) {
         let leader = leader.filter(|leader| leader.term >= self.status().term);
         self.polled_leader.store(leader.map_or(0, |leader| leader.id.0), Ordering::Release);
@@ -360,8 +363,8 @@ impl Progress {
         }
     }
 
-    /// Checks whether `member` reports being degraded, and so would immediately transfer leadership away again. Only a
-    /// leader receives these reports.
+    /// Checks whether `member` reports a full, failing or stalled disk, because of which it would immediately transfer
+    /// leadership away again. Only a leader receives these reports.
     pub(crate) fn is_degraded(&self, member: MemberId) -> bool {
         self.reported_disk_health.lock().get(&member).is_some_and(|disk_health| disk_health.is_degraded())
     }

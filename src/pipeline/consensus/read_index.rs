@@ -17,7 +17,8 @@ use super::ConsensusError;
 use crate::base::ids::{LogIndex, MemberId};
 use crate::base::reply_queue::{Outbox, ReplyQueue};
 
-/// Identifies a ReadIndex round by member ID, `ReadRounds::run_id` and round number. Each is a big-endian `u64`.
+/// Identifies a ReadIndex round by the member ID, a number that differs on each restart, and the round number. Each is
+/// a big-endian `u64`.
 pub(super) type RoundContext = [u8; 24];
 
 /// The reply channel of a reader that is waiting for a read barrier.
@@ -78,9 +79,9 @@ struct Round {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RoundState {
-    /// The round was sent to all of its recipients from the start.
+    /// The ReadIndex round was sent to all of its recipients from the start.
     Full,
-    /// The leader has contacted only a majority so far.
+    /// The leader has contacted only a majority for this ReadIndex round so far.
     Partial,
     /// The majority that was contacted first took too long, so the leader has contacted all members.
     Late,

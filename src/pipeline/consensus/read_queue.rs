@@ -21,7 +21,7 @@ pub(super) struct ReadQueue(Arc<Mutex<WaitingReaders>>);
 
 struct WaitingReaders {
     readers: Vec<ReadReply>,
-    /// The loop must be woken for the next reader.
+    /// The next reader that is queued must wake the consensus loop.
     must_wake_loop: bool,
     is_closed: bool,
 }

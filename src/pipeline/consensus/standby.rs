@@ -1,4 +1,5 @@
-//! The `--standby` state that the pipeline stages share. Raft treats a standby as an ordinary learner.
+//! The state that the pipeline stages share on a standby: a permanent learner that runs with `--standby`. Raft treats a
+//! standby as an ordinary learner.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};

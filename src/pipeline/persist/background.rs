@@ -1,4 +1,5 @@
-//! Schedules the background work between batches: compaction, defragmentation, the cleaner and data verification.
+//! Schedules the store's background work between batches: compaction, defragmentation, reclaiming space in block files,
+//! and data verification.
 
 use std::time::{Duration, Instant};
 
@@ -17,9 +18,9 @@ impl Persist {
         !self.defrag_callers.is_empty() || !self.queued_defrags.is_empty()
     }
 
-    /// Returns the options for the next slice. As in etcd, the operator's compaction pacing must not slow a
-    /// defragmentation. A defragmentation first waits for compacted changes to be removed, so the pacing flags are
-    /// ignored while one is pending.
+    /// Returns the options for the next step of background work. As in etcd, the operator's compaction pacing must not
+    /// slow a defragmentation. A defragmentation first waits for compacted changes to be removed, so the pacing flags
+    /// are ignored while one is pending.
     pub(super) fn paced_options(&self, options: &PersistOptions) -> PersistOptions {
         if !self.is_defragment_requested() {
             return *options;
@@ -31,13 +32,13 @@ impl Persist {
         }
     }
 
-    /// Checks whether a compaction is running and not blocked by a reader's pin.
+    /// Checks whether a compaction is running and not blocked by a reader that still pins an old revision.
     pub(super) fn is_removing(&self) -> bool {
         self.compaction.as_ref().is_some_and(|compaction| !compaction.waits())
     }
 
-    /// Runs one slice of background work. A running compaction then continues until `duration` has elapsed, unless the
-    /// operator configured a pause between slices.
+    /// Runs one step of background work. A running compaction then continues until `duration` has elapsed, unless the
+    /// operator configured a pause between compaction steps.
     pub(super) fn run_background_burst(
         &mut self,
         mailbox: &Mailbox,
@@ -68,7 +69,7 @@ impl Persist {
         }
     }
 
-    /// Waits for `FULL_DISK_PAUSE`, and runs background work meanwhile to free space.
+    /// Waits before a write that failed on a full disk is retried, and runs background work meanwhile to free space.
     pub(super) fn wait_for_space(
         &mut self,
         mailbox: &Mailbox,
@@ -83,7 +84,7 @@ impl Persist {
         Ok(())
     }
 
-    /// Runs one slice of each kind of background work that is due.
+    /// Runs one short step of each kind of background work that is due.
     fn run_background_slice(&mut self, mailbox: &Mailbox, options: &PersistOptions) -> Result<(), Error> {
         self.progress.store_thread.start_task();
         self.store.check_reads()?;
@@ -99,8 +100,8 @@ impl Persist {
             }
             stepped => stepped?,
         }
-        // The cleaner cannot run until the values are verified, so take a verification step before starting the next
-        // compaction. Back-to-back compactions would otherwise starve it.
+        // Space in block files cannot be reclaimed until the stored values are verified, so take a verification step
+        // before starting the next compaction. Back-to-back compactions would otherwise starve the verification.
         if !self.is_compacting() && !self.progress.disk_full() {
             self.step_verification()?;
         }

@@ -1,4 +1,5 @@
-//! Runs a defragmentation in paced slices between batches, and responds to the callers that requested it.
+//! Runs a defragmentation in short, paced steps (*slices*) between store writes, and responds to the callers that
+//! requested it.
 
 use std::time::{Duration, Instant};
 
@@ -8,15 +9,15 @@ use crate::storage;
 
 /// The size of one defragmentation slice, and the pause after it.
 struct Pace {
-    /// Bytes of table rows that one slice copies.
+    /// Bytes of table rows that one defragmentation step copies.
     bytes: u64,
     /// The pause after a slice, as a multiple of the slice's duration.
     pause_factor: u32,
 }
 
 const PACE: Pace = Pace { bytes: 1 << 20, pause_factor: 1 };
-/// At this pace, a slice takes 3 to 10 ms. With longer pauses, defragmenting 1 M keys would exceed etcdctl's 5 s
-/// timeout on slow cores.
+/// At this pace, a defragmentation step takes 3 to 10 ms. With longer pauses, defragmenting 1 M keys would exceed
+/// etcdctl's 5 s timeout on slow cores.
 const PACE_DURING_WRITES: Pace = Pace { bytes: 32 << 10, pause_factor: 2 };
 const MIN_DEFRAGMENT_PAUSE: Duration = Duration::from_millis(10);
 
@@ -28,8 +29,8 @@ impl Persist {
         self.queued_defrags.extend(replies.into_iter().map(|reply| (self.reader.compacted(), reply)));
     }
 
-    /// Starts a defragmentation for the queued callers that only need compactions up to `removed`. Does nothing if one
-    /// is already running.
+    /// Starts a defragmentation for the queued callers whose requests arrived when the compacted revision was at most
+    /// `removed`. Does nothing if one is already running.
     pub(super) fn begin_defragment(&mut self, removed: Revision) {
         if self.defrag_callers.is_empty() {
             let due = self.queued_defrags.extract_if(.., |(compacted, _)| *compacted <= removed);
@@ -43,8 +44,9 @@ impl Persist {
     /// I/O errors, which are fatal because it is then unknown which database is active. Other errors are sent to the
     /// callers of Defragment.
     pub(super) fn step_defragment(&mut self) -> Result<(), storage::Error> {
-        // After a partial compaction, a defragmentation must wait for a sweep to remove the remaining changes. That
-        // sweep may not be running yet: it cannot start while a newer compaction is published but not yet written.
+        // If a compaction left some compacted changes in the store, a defragmentation must wait for a sweep, which
+        // removes them all. That sweep may not be running yet: it cannot start while a newer compaction is visible to
+        // readers but not yet written.
         let awaits_sweep = self.leftovers.is_some() && !self.is_compacting() && !self.progress.disk_full();
         let removed = if self.is_removing() || awaits_sweep {
             *self.swept_through.borrow()

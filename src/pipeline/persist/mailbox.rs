@@ -13,14 +13,15 @@ use crate::base::memory;
 use crate::state::snapshot::StoreSwap;
 use crate::storage::{StoreBatch, Table};
 
-/// Size of the merged batch above which `apply` waits.
+/// `apply` blocks while the changes queued for the store exceed this many bytes.
 const MAX_WAITING_BYTES: usize = 64 << 20;
-/// Size of the merged batch above which it is written without waiting for the batch interval.
+/// Once the changes queued for the store exceed this many bytes, they are written without waiting for the batch
+/// interval.
 const LARGE_BATCH_BYTES: usize = 8 << 20;
-/// Size up to which the merged batch waits for the longer `small_batch_interval`. The fixed cost of a write equals that
-/// of many small changes.
+/// Up to this many bytes, the changes queued for the store wait for the longer `small_batch_interval`. The fixed cost
+/// of a write equals that of many small changes.
 const SMALL_BATCH_BYTES: usize = 1 << 20;
-/// Replaces `MAX_WAITING_BYTES` and `LARGE_BATCH_BYTES` when the disk is nearly full.
+/// When the disk is nearly full, queued changes above this many bytes are written immediately, and block `apply`.
 const REDUCED_LIMIT_BYTES: usize = 512 << 10;
 /// The memory that the store needs to write one row. It copies a page per row, and frees no copy until the batch ends.
 const WRITTEN_ROW_BYTES: usize = 1536;
@@ -60,8 +61,8 @@ impl Queued {
         self.exceeds(memory::part(128, LARGE_BATCH_BYTES))
     }
 
-    /// Checks whether the merged batch may wait for the longer interval. A batch with a compaction may not, because
-    /// removal can start only after it is written.
+    /// Checks whether the queued changes may wait for the longer write interval that applies to small batches. A batch
+    /// with a compaction may not, because compacted changes can be removed only after it is written.
     fn is_small(&self) -> bool {
         self.bytes <= SMALL_BATCH_BYTES && self.compact.is_none()
     }
@@ -150,7 +151,7 @@ impl Mailbox {
     }
 
     /// Lowers the queue's size limits while the disk is nearly full. Queued changes are already committed, so they must
-    /// fit into the store's reserve if the disk fills up.
+    /// fit into the space that the store has reserved for them if the disk fills up.
     pub(super) fn set_nearly_full(&self, is_nearly_full: bool) {
         self.waiting.lock().is_nearly_full = is_nearly_full;
     }

@@ -8,11 +8,13 @@ use super::Persist;
 use crate::base::ids::Revision;
 use crate::state::mvcc::Compaction;
 
-/// A sweep is due once the changes since the last one reach the number of live keys divided by this value. That bounds
-/// both the copying per change and the obsolete versions that startup must index.
+/// A sweep, which removes all compacted changes from the store, is due once the changes since the last one reach the
+/// number of live keys divided by this value. That bounds both the copying per change and the obsolete versions that
+/// startup must index.
 const KEYS_PER_CHANGE: u64 = 4;
 
-/// A summary of the partial compactions since the last sweep, which may have left dropped changes in the store.
+/// A summary of the partial compactions, which may leave compacted changes in the store, since the last compaction that
+/// removed them all.
 #[derive(Clone, Copy)]
 pub(super) struct Leftovers {
     /// The revision of the latest partial compaction.
@@ -22,14 +24,14 @@ pub(super) struct Leftovers {
 }
 
 impl Persist {
-    /// Allows partial compactions while the store is below half of the quota. The changes that they leave count as
-    /// bytes in use, and must not raise a NOSPACE alarm.
+    /// Allows compactions to leave some compacted changes in the store while it is below half of the quota. Those
+    /// changes count as bytes in use, and must not raise a NOSPACE alarm.
     pub(crate) fn with_partial_compactions(mut self, quota_bytes: Option<u64>) -> Self {
         self.sweep_threshold_bytes = quota_bytes.map_or(u64::MAX, |bytes| bytes / 2);
         self
     }
 
-    /// Decides whether `compaction` is partial or a sweep.
+    /// Decides whether `compaction` may leave some compacted changes in the store, or must remove them all.
     pub(super) fn plan_compaction(&mut self, compaction: &mut Compaction) {
         let (revision, previous_partial) =
             (compaction.revision(), self.leftovers.map(|leftovers| leftovers.through));
@@ -37,16 +39,16 @@ impl Persist {
         compaction.plan(!self.is_resumed && !self.must_sweep(revision), previous_partial);
     }
 
-    /// Returns the revision of the last compaction if it was partial and must be completed by a sweep now, without
-    /// waiting for the next compaction.
+    /// Returns the revision of the last compaction if it left compacted changes in the store that must be removed now,
+    /// without waiting for the next compaction.
     pub(super) fn due_sweep(&self) -> Option<Revision> {
         self.leftovers.map(|leftovers| leftovers.through).filter(|through| self.must_sweep(*through))
     }
 
     fn must_sweep(&self, through: Revision) -> bool {
         let swept = *self.swept_through.borrow();
-        // Use the number of revisions as an estimate. A revision can have many changes, but their exact number is known
-        // only after a compaction has read them.
+        // Estimate the number of changes since the last complete compaction from the number of revisions. A revision
+        // can have many changes, but their exact number is known only after a compaction has read them.
         let changes =
             through.0.abs_diff(swept.0).max(self.leftovers.map_or(0, |leftovers| leftovers.changes));
         changes >= self.reader.live_keys() / KEYS_PER_CHANGE

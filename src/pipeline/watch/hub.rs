@@ -74,8 +74,8 @@ pub struct Hub {
     index: WatcherIndex,
     /// Streams that have watchers that are behind, and so must read from the store.
     lagging_streams: BTreeSet<StreamId>,
-    /// The state of `next_slice`, which alternates between two policies: whether the last store read served the watcher
-    /// that is least behind, and the stream that round-robin served last.
+    /// Store reads for lagging watchers alternate between two policies. This holds whether the last read served the
+    /// watcher that is least behind, and the stream that round-robin served last.
     last_slices: (bool, StreamId),
     /// Watchers of closed streams, which no longer receive events. Removing very many at once would delay events for
     /// all other streams, so each tick removes only some.
@@ -89,7 +89,7 @@ pub struct Hub {
     /// The number of watchers that received events from the last batch.
     last_batch_watchers: usize,
     /// Set when a watcher opts in to progress notifications while no other has. The next tick then restarts the
-    /// interval.
+    /// notification interval.
     restarts_progress: bool,
 }
 
@@ -168,8 +168,8 @@ impl Hub {
         let mut changes = batch.changes.as_slice();
         self.last_batch_watchers = 0;
         while !changes.is_empty() {
-            // Take the index out temporarily. `collect_events` borrows the whole hub, and takes the index as an
-            // argument because `catch_up` passes a different one.
+            // Take the watcher index out of the hub temporarily. `collect_events` borrows the whole hub, and takes the
+            // index as an argument because `catch_up` passes a different one.
             let mut index = std::mem::take(&mut self.index);
             let round = self.collect_events(&mut index, &mut changes);
             self.index = index;
@@ -321,7 +321,8 @@ impl Hub {
                     continue;
                 }
                 let Request { stream, stream_permit, .. } = pending;
-                // Comparing `latest_start` first usually avoids visiting every watcher of the stream.
+                // Check whether all watchers have reached their start revision. Comparing the stream's highest start
+                // revision first usually avoids visiting each of them.
                 let have_started = stream_state.latest_start <= self.revision
                     || stream_state.watchers.values().all(|id| self.is_up_to_date(*id));
                 let all_up_to_date = stream_state.behind.is_empty() && have_started;

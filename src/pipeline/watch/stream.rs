@@ -1,5 +1,5 @@
-//! The client-facing side of a watch stream. It sends requests to the hub and receives responses, through a bounded
-//! queue in each direction.
+//! The client-facing side of a watch stream. It sends requests to the hub, which owns all watchers, and receives
+//! responses, through a bounded queue in each direction.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub struct HubHandle {
     pub(super) stats: Stats,
 }
 
-/// The hub no longer accepts requests, because the server is shutting down.
+/// Watch requests are no longer accepted, because the server is shutting down.
 #[derive(Debug, thiserror::Error)]
 #[error("the server is stopping")]
 pub struct HubStopped;

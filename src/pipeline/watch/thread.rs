@@ -1,4 +1,5 @@
-//! The watch hub's thread and its inbox, which receives changes from `apply` and requests from streams.
+//! The thread that runs the watch hub (the owner of all watchers), and its inbox, which receives changes from `apply`
+//! and requests from streams.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -179,7 +180,8 @@ pub struct HubThread {
 /// Creates a hub at the reader's revision, and returns it with the handles for `apply` and for the RPC services.
 pub fn connect(reader: Reader, options: HubOptions) -> (HubThread, HubInput, HubHandle) {
     let queued_batches = options.limits.queued_batches;
-    // Reserve twice the request limit, because requests to close a stream need no permit.
+    // Size the inbox for twice the limit on queued requests, because requests to close a stream do not count against
+    // that limit.
     let (sender, events) = bounded(queued_batches + 2 * MAX_QUEUED_REQUESTS);
     let backlog = Arc::new(Backlog::default());
     let stats = Arc::new(HubStats::default());

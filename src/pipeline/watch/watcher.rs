@@ -114,8 +114,8 @@ pub(super) struct StreamState {
     /// that keeps reading.
     pub is_light: bool,
     sender: Sender<Delivery>,
-    /// Responses that must not be dropped but did not fit in the queue. Their number is bounded by the request permits
-    /// and the number of watchers.
+    /// Responses that must not be dropped but did not fit in the stream's queue. Their number is bounded by the limit
+    /// on outstanding requests and the number of watchers.
     pending: VecDeque<QueuedResponse>,
     unread: Arc<Unread>,
     /// Delivers responses on the thread that serves the stream. All responses go through it, which keeps them in order.

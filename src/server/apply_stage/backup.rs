@@ -13,15 +13,16 @@ use crate::config::{BackupConfig, BackupLocation, Config};
 use crate::server::Error;
 use crate::storage::datadir::{self, DataDir, DataDirPaths, PathUse};
 
-/// Upper limit for the backup writer's memory. At 30 MB of writes per second, it covers a target that stalls for
-/// several seconds.
+/// Upper limit for the backup writer's memory. At 30 MB of writes per second, it covers a backup destination that
+/// stalls for several seconds.
 const MAX_MEMORY_BYTES: usize = 256 << 20;
 
 /// A continuous backup whose settings have been validated, ready to be started.
 pub struct CheckedBackup {
     archive: Archive,
     config: BackupConfig,
-    /// Hash of the cluster token and the initial peer URLs, which is recorded in new timelines.
+    /// Hash of the cluster token and the initial peer URLs, which is recorded in each new backup timeline (the history
+    /// of one cluster).
     initial_cluster_hash: u64,
     peer_urls: String,
 }

@@ -18,7 +18,7 @@ const MAX_ENTRIES_PER_BATCH: usize = 512;
 /// An apply batch takes in no further entries that would bring it above this size. The store's queue accepts a batch of
 /// any size, so each later stage would otherwise hold another copy of the backlog of a member that is catching up.
 const MAX_BYTES_PER_BATCH: usize = 2 << 20;
-/// The pause between the empty batches that keep pruning the index after a compaction.
+/// The pause between the empty apply batches that keep pruning the key index after a compaction.
 const PRUNE_PAUSE: Duration = Duration::from_millis(1);
 
 pub struct ApplyThread {

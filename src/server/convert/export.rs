@@ -181,8 +181,8 @@ fn report_size(conversion: &Conversion<'_>, bytes: u64) {
     ));
 }
 
-/// Returns the cluster version to store for a member of a mixed cluster. Rejects a different `wanted` version, because
-/// all members must store the same one.
+/// Returns the cluster version to store for a member of a mixed etcd/Decklog cluster. Rejects a different `wanted`
+/// version, because all members must store the same one.
 fn cluster_version<'a>(members: &'a Membership, wanted: Option<&str>) -> Result<&'a str, Error> {
     let cluster = members.mixed().ok_or(Error::Native)?;
     if wanted.is_some_and(|wanted| minor_version(wanted) != minor_version(cluster)) {

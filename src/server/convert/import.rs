@@ -30,7 +30,7 @@ const CATCH_UP_BYTES: u64 = 32 * MEBIBYTE;
 const BATCH_BYTES: usize = 1 << 20;
 /// The disk space of an empty store, including its ballast (space reserved for a full disk).
 const EMPTY_STORE_BYTES: u64 = 72 * MEBIBYTE;
-/// The disk space of an empty WAL, including its spare segments.
+/// The disk space of an empty WAL, including the spare segment files that it keeps ready for later writes.
 const EMPTY_WAL_BYTES: u64 = 48 * MEBIBYTE;
 /// The version of an etcd cluster before its members have agreed on one.
 const INITIAL_CLUSTER_VERSION: &str = "3.0.0";
@@ -101,7 +101,8 @@ fn check_version(version: &str, etcd: &StoppedEtcd) -> Result<(), Error> {
     }
 }
 
-/// The plan for importing one member: its cluster mode, and where its new store ends and its new WAL starts.
+/// The plan for importing one member: whether other members may still run etcd, and where its new store ends and its
+/// new WAL starts.
 struct Import<'a> {
     conversion: &'a Conversion<'a>,
     /// etcd's cluster version, if other members may still run etcd.
@@ -187,8 +188,8 @@ impl<'a> Import<'a> {
         Ok(datadir::complete_for(&paths.member_dir, &identity, release)?)
     }
 
-    /// Returns the entry after which the new WAL starts. The WAL excludes committed entries whose effect may be
-    /// ambiguous, because a lagging member could not apply them. Such a member gets a snapshot instead.
+    /// Returns the entry after which the new WAL starts. The WAL excludes committed entries whose effect may be known
+    /// only to etcd, because a lagging member could not apply them. Such a member gets a snapshot instead.
     fn wal_start_position(&self, applier: &Applier, log: &EtcdWal) -> Result<LogPosition, Error> {
         for index in (self.wal_after.index.0 + 1..=self.state.index.0).rev() {
             let entry = log.wrapped_entry(index)?;

@@ -46,9 +46,9 @@ impl OpenedLog {
         Ok(consensus::force_new_cluster(&mut self.wal, &mut self.content, applied, members, local_id)?)
     }
 
-    /// Implements `--continue-alone` in auto mode: removes all other members, sets this member's peer URLs to `urls`,
-    /// and bumps the revision to `start_revision`. All earlier revisions count as compacted, so clients must list their
-    /// keys again.
+    /// Implements `--continue-alone` under `--initial-cluster-state=auto`: removes all other members, sets this
+    /// member's peer URLs to `urls`, and bumps the revision to `start_revision`. All earlier revisions count as
+    /// compacted, so clients must list their keys again.
     ///
     /// The result is written directly to the store, and the WAL restarts after it. Members that join later thus receive
     /// it in a snapshot, which every release can read. The function is safe to repeat after a crash.
@@ -79,9 +79,9 @@ impl OpenedLog {
         let applied = applier.position();
         if applier.revision() < start_revision {
             let mut tables = [meta_rows(start_revision, Some(start_revision), None), members.rows()].concat();
-            // Clear the desired cluster size if this member was a standby, which is the only kind with a name but no
-            // client URL. That size refers to the names of the lost voters. It could get this member removed, and keep
-            // new members at its site from joining.
+            // Clear the desired cluster size if this member was a standby (a permanent learner), the only kind of
+            // member with a name but no client URL. That size refers to the names of the lost voters. It could get this
+            // member removed, and keep new members at its site from joining.
             if members.get(local).is_some_and(|local| !local.name.is_empty() && local.client_ur_ls.is_empty())
             {
                 tables.retain(|row| row.table != Table::Member || row.key != SIZE_KEY);
@@ -107,8 +107,8 @@ impl OpenedLog {
         // them.
         let remembered = self.data_dir.remembered().into_iter().filter(|member| member.id == local_id);
         self.data_dir.known().set_members(remembered.collect())?;
-        // Reset the vote file, so that startup accepts a WAL that lacks the recorded vote. That vote only mattered for
-        // an election in the old cluster.
+        // Reset the vote file (a second record of this member's last raft vote), so that startup accepts a WAL that
+        // lacks the recorded vote. That vote only mattered for an election in the old cluster.
         let votes = self.data_dir.vote_file();
         if votes.read().is_some() {
             votes.write(0)?;

@@ -49,9 +49,9 @@ impl Stages {
     }
 }
 
-/// Runs the corruption checks until this member must stop, and returns the reason. A standby whose data has diverged
-/// keeps running, so that its metrics can report the divergence. If it is promoted later, it stops like any voter with
-/// wrong data.
+/// Runs the corruption checks until this member must stop, and returns why it must. A standby (a permanent learner)
+/// whose data has diverged keeps running, so that its metrics can report the divergence. If it is promoted later, it
+/// stops like any voter with wrong data.
 async fn run_until_stop(checks: &CorruptionChecks, marker: DivergedMark, may_serve: &Notify) -> String {
     let progress = checks.consensus.progress();
     let reason = match marker.reason() {

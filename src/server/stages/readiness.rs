@@ -42,8 +42,8 @@ impl Stages {
             Ok(_) = lost_data.wait_for(|is_lost| *is_lost) => return Err(Error::FirstStart(already_bootstrapped(local_id.0))),
             // A member that was removed while it was down never finds a leader. Only its peers can report the removal.
             Ok(_) = removed.wait_for(|removed| *removed) => return Err(Error::Removed(local_id)),
-            // A standby whose log conflicts with the leader's will never catch up. It must serve anyway, so that probes
-            // and tools can see its divergence.
+            // A standby (a permanent learner) whose log conflicts with the leader's will never catch up. It must serve
+            // anyway, so that probes and tools can see its divergence.
             _ = self.consensus.progress().standby.conflict() => Ok(()),
             ready = prepare => ready,
         };
@@ -88,8 +88,8 @@ impl ReadinessCheck {
         loop {
             let mut attributes = self.attributes.clone();
             if self.consensus.progress().is_standby() {
-                // A standby publishes no client URLs. Clients such as Patroni use every listed URL, and a learner would
-                // reject their requests.
+                // A standby (a permanent learner) publishes no client URLs. Clients such as Patroni use every listed
+                // URL, and a learner would reject their requests.
                 attributes.client_urls.clear();
             }
             let known = self.members.get(self.local_id);

@@ -23,8 +23,8 @@ use crate::storage::datadir::DataDirPaths;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::log::auth_change::Kind as Change;
 
-/// How long to wait for the other members to report their releases. An unreachable member must not keep the cluster
-/// from serving.
+/// How long to wait for the other members to report which Decklog release they run. An unreachable member must not keep
+/// the cluster from serving.
 const RELEASES_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -134,9 +134,9 @@ impl RootSetup {
     }
 }
 
-/// Returns the next setup command, or `None` if authentication is enabled or anything other than these steps has
-/// happened. Other changes are detected through the auth revision, which each change increments by one, as does
-/// disabling authentication.
+/// Returns the next command of the root user's setup, or `None` if authentication is enabled or anything other than
+/// these steps has happened. Other changes are detected through the auth revision, which each change increments by one,
+/// as does disabling authentication.
 fn next_step(users: &UserDirectory, hash: &str) -> Option<Change> {
     let done = [users.user(ROOT).is_some(), users.role(ROOT).is_some(), users.has_role(ROOT, ROOT)];
     let changes = users.revision() - UserDirectory::default().revision();

@@ -8,8 +8,9 @@ use crate::api::front::http::HttpEndpoints;
 use crate::api::front::not_serving::NotServing;
 use crate::cluster::peers::Peers;
 
-/// Keeps the serving state up to date until the member is removed or shuts down. This must not run in the set of
-/// background jobs: a removal aborts those jobs, possibly before this task has recorded the removal.
+/// Keeps the state that tells whether this member serves clients up to date until the member is removed or shuts down.
+/// This must not run in the set of background jobs: a removal aborts those jobs, possibly before this task has recorded
+/// the removal.
 pub(super) async fn run(signals: StreamSignals, endpoints: HttpEndpoints, peers: Peers) {
     let StreamSignals { serving_state, mut stopping, .. } = signals;
     let (mut unhealthy, endpoints) = (endpoints.consensus.watch_unhealthy(), Arc::new(endpoints));

@@ -9,13 +9,14 @@ use crate::telemetry::metrics::Metrics;
 
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Measures the lag with a read barrier every second, until this member is a voter. It may be a voter from the start,
-/// or an etcd leader may promote it. A voter then publishes its client URLs.
+/// Measures the replication lag of a standby (a permanent learner) with a read barrier every second, until this member
+/// is a voter. It may be a voter from the start, or an etcd leader may promote it. A voter then publishes its client
+/// URLs.
 pub(super) async fn run(consensus: Handle, metrics: Metrics, readiness: ReadinessCheck) {
     let (progress, mut ticks) = (consensus.progress(), ticks::every(CHECK_INTERVAL));
     while progress.is_standby() {
-        // Update the gauges here, because a scrape of the client URL does not sample them while the member waits for a
-        // leader at startup.
+        // Update the standby's gauges here, because a scrape of the client URL does not sample them while the member
+        // waits for a leader at startup.
         metrics.sample_standby(progress);
         let started = Instant::now();
         progress.standby.barrier_started(started);

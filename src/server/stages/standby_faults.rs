@@ -1,5 +1,5 @@
-//! Detects why a standby of an etcd cluster cannot write the backup, which is its purpose, and reports the reasons
-//! through `/readyz` and the log output.
+//! Detects why a standby (a permanent learner) of an etcd cluster cannot write the backup, which is its purpose, and
+//! reports the reasons through `/readyz` and the log output.
 
 use std::time::{Duration, Instant};
 
@@ -42,7 +42,8 @@ impl StandbyFaults {
         }
     }
 
-    /// Updates the standby's list of faults every second, until this member is a voter.
+    /// Updates the list of reasons why this standby (a permanent learner) cannot write the backup every second, until
+    /// this member is a voter.
     pub async fn run(mut self) {
         let mut ticks = ticks::every(CHECK_INTERVAL);
         while self.consensus.progress().is_standby() {
@@ -58,7 +59,8 @@ impl StandbyFaults {
 
     async fn find(&mut self) -> Vec<StandbyFault> {
         let progress = self.consensus.progress();
-        // A diverged standby also stops its backup, but divergence has its own readiness check and remedy.
+        // A standby (a permanent learner) whose data has diverged from the voters' also stops its backup, but
+        // divergence has its own readiness check and remedy.
         if progress.standby.has_diverged() {
             return Vec::new();
         }

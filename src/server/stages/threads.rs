@@ -12,8 +12,8 @@ use crate::state::mvcc;
 
 pub(super) struct StageThreads {
     pub exits: mpsc::Sender<StageExit>,
-    /// Whether the member runs in auto mode. Corruption errors then keep their type, so that the next startup can
-    /// repair the data. All other errors become text, labelled with the stage's name.
+    /// Whether the member runs with `--initial-cluster-state=auto`. Corruption errors then keep their type, so that the
+    /// next startup can repair the data. All other errors become text, labelled with the stage's name.
     pub is_auto: bool,
 }
 

@@ -51,7 +51,7 @@ pub(in crate::server) struct BackupReader {
     config: Config,
     /// The last reading of the backup, and the time at which it expires.
     last: Option<(BackupContent, Instant)>,
-    /// The restore point that the previous reading found, to detect a backup that is still growing.
+    /// The restore point that the previous read of the backup found, to detect a backup that is still growing.
     previous: Option<String>,
 }
 
@@ -62,7 +62,7 @@ enum InitialData {
     Snapshot { digest: String, raised: i64 },
 }
 
-/// An open backup whose timelines have been listed.
+/// An open backup, with the list of its timelines. Each timeline holds the revisions of one cluster history.
 struct Listing {
     archive: Archive,
     timelines: Vec<Timeline>,
@@ -74,8 +74,8 @@ impl BackupReader {
         Self { config: config.clone(), last: None, previous: None }
     }
 
-    /// Returns the last reading, or `None` if the backup must be read again. An expired reading is returned one last
-    /// time, so that a slow poll cannot make every reading expire before it is used.
+    /// Returns the cached result of reading the backup, or `None` if the backup must be read again. An expired result
+    /// is returned one last time, so that a slow poll of the peers cannot make every result expire before it is used.
     pub fn content(&mut self) -> Option<BackupContent> {
         let member = &self.config.member;
         match &self.last {
@@ -269,7 +269,8 @@ fn restore(config: &Config, text: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Restores `point` into the data directory, and returns the raised revision that the cluster starts at.
+/// Restores `point` into the data directory, and returns the revision that the cluster starts at, which is raised so
+/// that clients never see a revision reused.
 fn restore_point(
     config: &Config,
     Listing { archive, .. }: &Listing,
@@ -314,8 +315,8 @@ impl Listing {
         Ok(Self { summary: archive.summary(&timelines)?, archive, timelines })
     }
 
-    /// Chooses a restore point, verifying timelines from the newest backwards. An older timeline is read only if the
-    /// newer ones leave the choice open.
+    /// Chooses a restore point, verifying the backup's timelines (one per cluster history) from the newest backwards.
+    /// An older timeline is read only if the newer ones leave the choice open.
     fn choose(&mut self, configured_id: u64, code: Option<&str>) -> Result<RestoreChoice, Error> {
         for (index, timeline) in self.timelines.iter().enumerate().rev() {
             self.summary.timelines[index] = self.archive.verified_summary(timeline)?;

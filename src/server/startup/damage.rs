@@ -1,7 +1,7 @@
-//! Distinguishes damaged data from other errors, and passes it to the startup decision. In auto mode, damage leads to a
-//! repair instead of terminating the process. Damage found at startup is passed directly, and damage found by a running
-//! member is passed through `auto.json`. A failed write does not count as damage, because writing a new copy would fail
-//! as well.
+//! Distinguishes damaged data from other errors, and passes it to the startup decision. With
+//! `--initial-cluster-state=auto`, damage leads to a repair instead of terminating the process. Damage found at startup
+//! is passed directly, and damage found by a running member is passed through `auto.json`. A failed write does not
+//! count as damage, because writing a new copy would fail as well.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -84,8 +84,9 @@ impl Startup {
         repaired.or_else(|error| self.remember_damage(error, 0, Duration::ZERO))
     }
 
-    /// Saves `auto.json` and creates the vote file, unless the vote file exists. That file also tells later startups
-    /// that `auto.json` must exist. A failure, such as a full disk, is only logged.
+    /// Saves `auto.json` and creates the vote file (a record of the last vote outside the WAL), unless the vote file
+    /// exists. That file also tells later startups that `auto.json` must exist. A failure, such as a full disk, is only
+    /// logged.
     pub(super) async fn create_vote_file(&mut self, data_dir: &DataDir) {
         let file = data_dir.vote_file();
         if file.read().is_none()
@@ -136,8 +137,8 @@ pub(in crate::server) fn record_damage(config: &Config, error: &Error) -> bool {
     })
 }
 
-/// Returns the damage that `error` indicates, if any. The cause omits the remedies in the error's message, because they
-/// do not apply in auto mode.
+/// Returns the damage to the member's data that `error` indicates, if any. Its description omits the manual remedies in
+/// the error's message, because they do not apply with `--initial-cluster-state=auto`.
 fn damage_of(config: &Config, error: &Error) -> Option<Damage> {
     let paths = DataDirPaths::of(&config.data_dir, config.wal_dir.as_deref());
     let is_in_wal =

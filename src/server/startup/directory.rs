@@ -26,7 +26,8 @@ impl Startup {
         }
         let mut directory = classify(&self.config);
         match &mut directory {
-            // A missing WAL has already been recorded as damage, and is handled as such.
+            // Once an attempt to open the member has found damage, a missing WAL is handled as that damage, and no
+            // longer as a state of its own.
             Directory::Member(local) if self.damage.is_some() => local.state = DataState::MetadataOnly,
             _ => self.damage = None,
         }
@@ -53,8 +54,9 @@ impl Startup {
         Ok(self.lock.insert(lock))
     }
 
-    /// Saves the persisted state before `step` is executed. A startup that is refused immediately writes nothing. A
-    /// failure is only logged before serving or repairing, so that a full disk does not keep a member from serving.
+    /// Saves `auto.json` before `step` is executed. A startup that is refused immediately writes nothing. If the step
+    /// is to serve or to repair the store, a failure is only logged, so that a full disk does not keep a member from
+    /// serving.
     pub(super) async fn save_state_before(&mut self, step: &NextStep) -> Result<(), Error> {
         if self.lock.is_none() && self.stored_state.is_none() {
             return Ok(());
@@ -124,7 +126,7 @@ pub fn note_removal(config: &Config) -> Result<bool, Error> {
         return Ok(false);
     }
     let (view, mut persisted) = (metadata_view(config)?, read_state(config)?.unwrap_or_default());
-    // If the startup decision stopped the member, it has already recorded the removal or the fence.
+    // If the startup decision stopped the member, it has already recorded why: a removal or a split brain.
     if persisted.removed_id != Some(view.member_id) && persisted.member.fenced_by.is_none() {
         persisted.record_removal(&view, new_id());
         write_state(config, &persisted)?;
@@ -132,7 +134,8 @@ pub fn note_removal(config: &Config) -> Result<bool, Error> {
     Ok(true)
 }
 
-/// Records a lineage for a restored member, so that later forced recoveries of its cluster can be recognised.
+/// Starts an empty list of forced recoveries in a restored member's `auto.json`, so that later forced recoveries of its
+/// cluster can be recognised.
 pub(in crate::server) fn record_restore(config: &Config) -> Result<(), Error> {
     let mut persisted = read_state(config)?.unwrap_or_default();
     let members = config.member.initial.iter().cloned().map(Into::into).collect();

@@ -12,7 +12,8 @@ use crate::server::open::{OpenedLog, OpenedStore};
 
 pub(super) fn warn_if_contradicted(config: &Config, wal: &OpenedLog, store: &OpenedStore) {
     let Some(ignored) = &config.member.ignored_list else { return };
-    // The metadata files rule out most members cheaply. The rest need the WAL, which has the latest membership changes.
+    // The metadata files cheaply rule out most members that have ever had a peer. The rest need the WAL, which has the
+    // latest membership changes.
     if !stored_view(wal.data_dir.identity(), wal.data_dir.known()).seems_always_alone() {
         return;
     }

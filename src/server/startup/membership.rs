@@ -64,14 +64,15 @@ impl Startup {
         identity
     }
 
-    /// Performs a forced recovery. In auto mode, the recovery is recorded in `auto.json` before the data changes, so
-    /// that a restart after a crash completes it.
+    /// Performs a forced recovery. With `--initial-cluster-state=auto`, the recovery is recorded in `auto.json` before
+    /// the data changes, so that a restart after a crash completes it.
     pub(super) async fn recover(
         &mut self,
         recovery: ForcedRecovery,
     ) -> Result<(OpenedLog, OpenedStore), Error> {
         let mut wal = OpenedLog::open(&self.config, None)?;
-        // A lost store cannot be fetched from another member here, because that member's data may differ.
+        // During a forced recovery, a lost store cannot be fetched from another member, because that member's data may
+        // differ.
         let store = match wal.open_store_when_unlocked().await {
             Err(lost) if lost.is_lost_store() => return Err(Error::LostAlone(Box::new(lost))),
             opened => opened?,

@@ -11,13 +11,13 @@ use crate::cluster::peers::Peers;
 use crate::cluster::start::{DataState, Directory, DiskSpace, LocalMember, NextStep, Reporter, WaitLog};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A missing leader is reported only after this many checks, which is longer than an election takes.
+/// A missing leader is reported only after this many once-per-second checks, which is longer than an election takes.
 const ELECTION_CHECKS: u64 = 3;
 
 impl Startup {
-    /// In auto mode, tells the peer transport which unknown members to accept. The transport then leaves it to the
-    /// startup decision to evaluate unknown senders and reports of a removal. Must be called before the first peer
-    /// connection is served.
+    /// With `--initial-cluster-state=auto`, tells the peer transport which members to accept although the local
+    /// membership lacks them. The transport then leaves it to the startup decision to evaluate unknown senders and
+    /// reports of a removal. Must be called before the first peer connection is served.
     pub(in crate::server) fn update_trusted_peers(&self, peers: &Peers) {
         if self.status.is_auto() {
             peers.trust_only(self.decider.volatile.trusted.clone());
@@ -46,8 +46,8 @@ impl Startup {
                 self.status.publish(self.decider.report());
                 self.update_trusted_peers(&peers);
                 match step {
-                    // A member that stops without its fence in `auto.json` would be recorded as removed. If saving the
-                    // fence failed, keep running and retry in the next round.
+                    // If a split brain stops this member before that is saved in `auto.json`, the member would be
+                    // recorded as removed. If saving failed, keep running and retry in the next round.
                     NextStep::Stop if is_stored || self.decider.persisted.removed_id.is_some() => {
                         return peers.signal_removal();
                     }
@@ -67,8 +67,9 @@ impl Startup {
         }
     }
 
-    /// Runs the decision until it returns a step other than a poll or a backup read. The local view is taken after the
-    /// responses, so that it is at least as recent as they are.
+    /// Runs the startup decision for the serving member until it returns a step other than a poll or a backup read.
+    /// This member's view of the cluster is taken after the peers' responses, so that it is at least as recent as they
+    /// are.
     async fn round(&mut self, reporter: &Reporter) -> NextStep {
         let mut responses = None;
         loop {

@@ -1,5 +1,5 @@
-//! Chooses the listeners that respond while the server is still starting: the metrics and client URLs, and in auto mode
-//! also the peer URLs.
+//! Chooses the listeners that respond while the server is still starting: the metrics and client URLs, and with
+//! `--initial-cluster-state=auto` also the peer URLs.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! Keeps a standby from starting a cluster of its own by mistake. After a forced recovery, a standby tells the voters
-//! that they were removed, which can stop them.
+//! Keeps a standby (a permanent learner) from starting a cluster of its own by mistake. After a forced recovery, a
+//! standby tells the voters that they were removed, which can stop them.
 
 use super::directory::inspected_view;
 use super::{Startup, flags};
@@ -12,24 +12,25 @@ use crate::state::command::{self, Kind};
 use crate::state::members::Membership;
 use crate::storage::datadir::{self, DivergedMark};
 
-/// Refuses to bootstrap a cluster with `--standby`, and to use the data of a diverged standby without it.
+/// Refuses to bootstrap a cluster with `--standby` (run as a permanent learner). Also refuses to start without that
+/// flag on data that was found to differ from the voters'.
 pub(in crate::server) fn check_standby_flag(config: &Config) -> Result<(), Error> {
     if !config.member.is_standby
         && let Some(reason) = DivergedMark::of(&config.data_dir).reason()
     {
         return Err(Error::startup_refused(format!("cannot start without --standby: {reason}")));
     }
-    // The startup decision makes the same check, but by then the process has created certificates and registered for
-    // discovery.
+    // Refuse early if `--standby` is combined with flags that bootstrap a cluster. The startup decision makes the same
+    // check, but by then the process has created certificates and registered for discovery.
     let refusal =
         flags::of(config).standby_bootstrap_error().filter(|_| !datadir::is_initialised(&config.data_dir));
     refusal.map_or(Ok(()), |why| Err(Error::startup_refused(why.to_string())))
 }
 
 impl Startup {
-    /// Refuses a forced recovery of a standby while its voters still serve. In a cluster with etcd members, refuses it
-    /// for every learner, because unresponsive voters may return, and etcd exits as soon as one peer says that it was
-    /// removed. `view` must come from `inspected_view`.
+    /// Refuses a forced recovery of a standby (a permanent learner) while its voters still serve. In a cluster with
+    /// etcd members, refuses it for every learner, because unresponsive voters may return, and etcd exits as soon as
+    /// one peer says that it was removed. `view` must come from `inspected_view`.
     pub(super) async fn check_learner_recovery(
         &self,
         view: &ClusterView,
@@ -56,9 +57,9 @@ impl Startup {
         Err(Error::startup_refused(Wait::StandbyIsForced { flag, url }.to_string()))
     }
 
-    /// Refuses to start a standby whose `--continue-alone` code had no effect. Other members simply ignore such a code,
-    /// but a standby is started without `--standby` in order to use it, and would be promoted to a voter. The code is
-    /// already recorded as spent, so a restart during a partition cannot use it.
+    /// Refuses to start a standby (a permanent learner) whose `--continue-alone` code had no effect. Other members
+    /// simply ignore such a code, but a standby is started without `--standby` in order to use it, and would be
+    /// promoted to a voter. The code is already recorded as spent, so a restart during a partition cannot use it.
     pub(super) async fn refuse_spent_code(&self, wal: &OpenedLog, store: &OpenedStore) -> Result<(), Error> {
         if self.config.member.auto.as_ref().is_none_or(|auto| auto.recovery_code.is_none()) {
             return Ok(());
@@ -71,8 +72,8 @@ impl Startup {
         Err(Error::startup_refused(Wait::StandbyHasSpentCode.to_string()))
     }
 
-    /// Logs how to fail over to a standby that has no leader. In auto mode, the startup decision gives that advice
-    /// instead.
+    /// Logs how to fail over to this member if it is a standby (a permanent learner) that has no leader. With
+    /// `--initial-cluster-state=auto`, the startup decision gives that advice instead.
     pub(super) fn advise_standby(&mut self, reporter: &Reporter) {
         let members = reporter.members.now();
         if !self.status.is_auto() && members.get(reporter.identity.member).is_some_and(|own| own.is_standby())

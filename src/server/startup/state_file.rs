@@ -34,7 +34,8 @@ pub(super) fn read_member_state(
     config: &Config,
     member: &ClusterView,
 ) -> Result<Option<PersistedState>, Error> {
-    // The vote file is created after `auto.json`, so its existence proves that `auto.json` once existed.
+    // The vote file (a record of the last vote outside the WAL) is created after `auto.json`, so its existence proves
+    // that `auto.json` once existed.
     let had_state = || VoteFile::of(&config.data_dir, member.member_id, member.incarnation).read().is_some();
     let path = config.data_dir.join("member/auto.json");
     let cause = match read(config)? {

@@ -45,7 +45,7 @@ enum Signer {
     Rsa(&'static dyn RsaEncoding, RsaKeyPair),
     Ecdsa(EcdsaKeyPair),
     Ed25519(Ed25519KeyPair),
-    /// There is no private key, so this server can only verify tokens that others have signed.
+    /// No private key is configured, so this member can only verify tokens that other servers have signed.
     VerifyOnly,
 }
 
@@ -66,7 +66,7 @@ pub struct Jwt {
     keys: ArcSwap<Keys>,
     /// Keys that a reload has replaced, each with the time until which its tokens are accepted.
     previous_keys: Mutex<Vec<(std::sync::Arc<Keys>, Instant)>>,
-    /// The contents of the key files from which `keys` was loaded, to detect changes.
+    /// The contents of the key files from which the current keys were loaded, to detect changes.
     loaded_files: Mutex<Vec<u8>>,
     /// The contents of the key files at the previous `reload` call, to detect a file that is still being written.
     last_read: Mutex<Vec<u8>>,
@@ -175,7 +175,8 @@ impl Jwt {
     /// When the keys cannot be used.
     pub fn load(config: JwtConfig) -> Result<Self, Error> {
         let method = config.method;
-        // Read the contents before loading the keys, so that `reload` detects a change between the two reads.
+        // Read the key files before `Keys::load` reads them again, so that `reload` detects a change between the two
+        // reads.
         let bytes = Self::read_key_files(&config)?;
         let keys = ArcSwap::from_pointee(Keys::load(&config, method)?);
         let (last_read, bytes) = (Mutex::new(bytes.clone()), Mutex::new(bytes));

@@ -70,7 +70,7 @@ impl Passwords {
         let (reply, receiver) = oneshot::channel();
         let (queue, unfinished) = (self.queues.next(), self.queues.unfinished.clone());
         let job: Job = Box::new(move || {
-            // Skips the work if the client has disconnected.
+            // Skip the password job if the client has disconnected.
             let result = (!reply.is_closed()).then(job);
             drop((unfinished, permit));
             drop(result.map(|result| reply.send(result)));
@@ -128,7 +128,7 @@ fn start_threads(set_priority: fn()) -> SyncSender<Job> {
 
 fn work(jobs: &Mutex<Receiver<Job>>) {
     loop {
-        // A separate statement, so that the queue's lock is released before the job runs.
+        // Receive in a separate statement, so that the queue's lock is released before the job runs.
         let next = jobs.lock().recv();
         match next {
             Ok(job) => job(),
@@ -166,7 +166,7 @@ mod tests {
         let passwords = Passwords::new(4);
         let hashed = passwords.hash("secret".to_owned()).await.expect("hashed");
         assert!(hashed.starts_with("$2b$04$"), "{hashed}");
-        // golang.org/x/crypto/bcrypt writes this prefix, so etcd's files have it.
+        // golang.org/x/crypto/bcrypt writes the prefix `$2a$`, so the password hashes in etcd's files have it.
         let go_hash = hashed.replacen("$2b$", "$2a$", 1);
         for (password, hashed, is_correct) in [
             ("secret", &hashed, true),

@@ -34,7 +34,8 @@ fn span(key: &Bytes, range_end: &Bytes) -> KeySpan {
     (key.clone(), end)
 }
 
-/// Checks whether the range end `end` comes before `other`. `None` means unbounded, and comes after all keys.
+/// Checks whether the range end `end` comes before the range end `excluded`. `None` means unbounded, and comes after
+/// all keys.
 fn is_before(end: Option<&Bytes>, excluded: Option<&Bytes>) -> bool {
     match (end, excluded) {
         (Some(end), Some(excluded)) => end < excluded,

@@ -30,8 +30,8 @@ impl Sessions {
         self.0.lock().insert(token, Session { user, last_used: now, last_announced: now });
     }
 
-    /// Looks up an unexpired session and marks it as used. Returns its user, and whether the caller must announce it to
-    /// the other members to keep it alive there. An announcement is due every `ttl / 2`.
+    /// Looks up an unexpired session and marks it as used. Returns its user, and whether the caller must propose the
+    /// login again to keep the session alive on the other members. That is due every `ttl / 2`.
     pub fn find(&self, token: &str, ttl: Duration, now: Instant) -> Option<(String, bool)> {
         let mut sessions = self.0.lock();
         let session =

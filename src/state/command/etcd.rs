@@ -1,6 +1,6 @@
-//! Raft log entries in etcd's format. They enter the raft log through an import, and while the cluster is mixed. Such
-//! an entry keeps its original bytes, so that it can be sent back to etcd members. A wrapper distinguishes it from
-//! Decklog's own `EntryBatch`.
+//! Raft log entries in etcd's format. They enter the raft log when etcd's data is imported, and while the cluster is
+//! *mixed*, meaning that it may have both etcd and Decklog members. Such an entry keeps its original bytes, so that it
+//! can be sent back to etcd members. A wrapper distinguishes it from Decklog's own `EntryBatch`.
 //!
 //! While the cluster is mixed:
 //!

@@ -17,7 +17,7 @@ use crate::wire::etcdserverpb::Member;
 pub(crate) struct StoredCluster {
     /// The last entry that was applied to the database. etcd 3.4 does not store the term, which is then 0.
     pub position: LogPosition,
-    /// The members, together with the cluster version (in `mixed`) and the target version of an enabled downgrade.
+    /// The members, together with etcd's cluster version and the target version of an enabled downgrade.
     pub members: Membership,
     /// The version of the database's schema. Only etcd 3.6 and later store it.
     pub storage_version: Option<String>,

@@ -1,6 +1,6 @@
 //! Reads and writes the `member/` directory of a stopped etcd member. Reading finds the database that matches the WAL,
-//! determines the members, and rejects any data that a conversion would lose. Writing creates a directory from which
-//! etcd can start.
+//! determines the members, and rejects any data that a conversion to Decklog's format would lose. Writing creates a
+//! directory from which etcd can start.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ const CONF_CHANGE_ENTRY: u8 = 2;
 /// The maximum number of v2 keys that an error message lists.
 const MAX_LISTED_KEYS: usize = 3;
 
-/// Why an etcd data directory cannot be converted.
+/// Why an etcd data directory cannot be converted to Decklog's format.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DirectoryError {
     #[error(transparent)]
@@ -79,7 +79,7 @@ pub(crate) struct StoppedEtcd {
     pub members: Membership,
     /// The last entry that is known to be committed. For a cluster's only member, that is the last entry in the WAL.
     pub committed: LogPosition,
-    /// The membership after the entry `committed`, with the cluster version in `mixed`.
+    /// The members and etcd's cluster version as of the last committed entry.
     pub committed_members: Membership,
     /// Whether this is the cluster's only member, and no uncommitted entry adds another. All entries in the WAL then
     /// count as committed.
@@ -143,7 +143,7 @@ impl StoppedEtcd {
 }
 
 impl EtcdWal {
-    /// Reads an entry, and wraps it for Decklog's WAL.
+    /// Reads an entry of etcd's WAL, and converts it to an entry of Decklog's WAL that keeps the original bytes.
     ///
     /// # Errors
     /// `EntryType`, or an error from `entry`.

@@ -79,7 +79,7 @@ impl Export {
     }
 
     /// Creates an export for the database of an etcd member, rather than a snapshot that any etcd version can restore.
-    /// The cluster version is taken from `Membership::mixed`.
+    /// The database gets the etcd cluster version that is recorded in the membership of `state`.
     pub(crate) fn for_member(state: SnapshotSource) -> Self {
         let cluster_version = state.members().mixed().map(str::to_owned);
         let is_stored = |version: &String| minor_version(version) >= minor_version(STORAGE_VERSION);
@@ -115,7 +115,7 @@ impl Export {
         Ok(layout.bytes())
     }
 
-    /// Reads the whole state once to compute the meta pages.
+    /// Reads the whole state once to compute the contents of bbolt's meta pages, which start the file.
     ///
     /// # Errors
     /// `Expired`, and disk errors.
@@ -163,7 +163,7 @@ impl Export {
         Ok(())
     }
 
-    /// Returns the sorted entries of a bucket. Returns none for the `key` bucket, which `add_changes` streams instead.
+    /// Returns the sorted entries of a bucket. Returns none for the `key` bucket, whose entries are streamed instead.
     fn entries(&self, bucket: &str) -> Result<Vec<(Bytes, Bytes)>, Error> {
         let members = self.state.members();
         let mut entries: Vec<(Bytes, Bytes)> = match bucket {

@@ -56,7 +56,7 @@ pub(crate) fn hash_kv(path: &Path, revision: i64) -> Result<HashKv, Error> {
     Ok(HashKv { hash, compacted, revision })
 }
 
-/// Returns the sorted revisions, up to the compaction revision, that the hash includes. These are the versions that are
+/// Returns the sorted revisions, up to the compaction revision, that HashKV includes. These are the versions that are
 /// still visible at `revision`. If no key at all is visible there, they are the versions that the compaction kept.
 fn hashed_compacted_pairs(
     file: &File,

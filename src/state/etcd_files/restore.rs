@@ -125,7 +125,7 @@ impl Restore {
     }
 
     /// Returns the key-value pairs that existed at `revision` and whose keys satisfy `is_wanted`. After each stored
-    /// pair, calls `on_progress` with the bytes read so far, out of `pair_bytes`.
+    /// pair, calls `on_progress` with the bytes read so far. Their final total is `pair_bytes()`.
     ///
     /// # Errors
     /// `Io`, `Damaged`.
@@ -142,7 +142,7 @@ impl Restore {
             let (at, is_deletion) = decode_revision(&self.file, &key)?;
             // Decode from a borrowed slice to copy the data. A `Bytes` slice would keep its whole page in memory.
             let pair = KeyValue::decode(&*pair).map_err(|error| self.file.damaged(error.to_string()))?;
-            // Skip pairs with an empty key, which only mark a revision bump.
+            // Skip pairs with an empty key, which are only placeholders left by a restore with `--bump-revision`.
             if at.main <= revision && !pair.key.is_empty() && is_wanted(&pair.key) {
                 if is_deletion {
                     pairs.remove(&pair.key)
@@ -185,7 +185,7 @@ impl Restore {
     }
 
     /// Writes the snapshot's complete state to `store`, as `fill` does. After each key-value pair, calls `copied` with
-    /// the bytes copied so far, out of `pair_bytes`.
+    /// the bytes copied so far. Their final total is `pair_bytes()`.
     pub(crate) fn fill_with_progress(
         self,
         mut store: IncomingSnapshot,
@@ -224,7 +224,7 @@ fn scan_keys(
     let mut bytes = 0;
     file.visit(keys, &mut |revision, pair| {
         bytes += (revision.len() + pair.len()) as u64;
-        // A tombstone has no lease, so it removes its key from `missing`.
+        // A tombstone has no lease, so a deleted key no longer counts as referring to a missing lease.
         let KeyValue { key, lease, .. } = decode(file, pair)?;
         if lease != 0 && !known.contains(&LeaseId(lease)) {
             missing.insert(key.to_vec(), LeaseId(lease));

@@ -1,5 +1,6 @@
-//! Tracks which client keys may exist in etcd's v2 store, given a snapshot and the writes that follow it. A conversion
-//! would lose these keys, so a key counts as present unless it is certain to be gone.
+//! Tracks which client keys may exist in etcd's v2 store, given a snapshot and the writes that follow it. Converting
+//! the data directory to Decklog's format would lose these keys, so a key counts as present unless it is certain to be
+//! gone.
 
 use std::collections::BTreeMap;
 

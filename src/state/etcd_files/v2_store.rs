@@ -47,8 +47,7 @@ pub(super) struct V2Store {
     root: Node,
 }
 
-/// Builds the data of an etcd raft snapshot: a v2 store with these members, and with `Membership::mixed` as the cluster
-/// version.
+/// Builds the data of an etcd raft snapshot: a v2 store with the members and the etcd cluster version from `members`.
 pub(crate) fn v2_store(members: &Membership) -> Bytes {
     let mut root = Node { path: "/".to_owned(), ..Node::default() };
     root.child(KEYS).children = Some(BTreeMap::new());
@@ -93,8 +92,8 @@ pub(super) fn write_snap_file(dir: &Path, position: LogPosition, members: &Membe
     write().map_err(|source| Error::io(&path, source))
 }
 
-/// Reads the members and the cluster version (as `mixed`) from the data of an etcd raft snapshot. Returns `None` if the
-/// data is invalid.
+/// Reads the members and the cluster version from the data of an etcd raft snapshot. Returns `None` if the data is
+/// invalid.
 pub(crate) fn members_in_v2_store(data: &[u8]) -> Option<Membership> {
     serde_json::from_slice::<V2Store>(data).ok()?.members()
 }
@@ -122,7 +121,7 @@ impl V2Store {
         store.transpose().map_err(|error| damaged(&error))
     }
 
-    /// Returns the members and the cluster version (as `mixed`), or `None` if a member is invalid.
+    /// Returns the members and the cluster version in this v2 store, or `None` if a member is invalid.
     pub fn members(&self) -> Option<Membership> {
         let below = |name| self.root.get(CLUSTER).and_then(|cluster| cluster.get(name));
         let children = |name| below(name).into_iter().flat_map(Node::children);

@@ -64,7 +64,8 @@ mod tests {
     use super::super::Leases;
     use super::*;
 
-    /// Only a leader starts deadlines, so a follower holds its leases in `unstarted`. Both must release them.
+    /// Revoked leases must free their memory both on the leader, where they have deadlines, and on a follower, where
+    /// they are still waiting for one.
     #[test]
     fn revoked_leases_free_their_memory_on_every_member() {
         for is_leader in [false, true] {

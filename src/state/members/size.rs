@@ -11,8 +11,9 @@ use crate::wire::log::member_change::Kind as Change;
 
 use super::NO_MEMBER;
 
-/// A size change is encoded as an update of the member `NO_MEMBER`, whose name is this prefix followed by the size. It
-/// cannot have its own kind of `MemberChange`, because adding a variant would break the library's public API.
+/// A change of the cluster size is encoded as an update of the unused member ID 0, whose name is this prefix followed
+/// by the size. It cannot have its own kind of `MemberChange`, because adding a variant would break the library's
+/// public API.
 const SIZE_PREFIX: &str = "size=";
 
 /// The leader's next step in shrinking the cluster to its wanted size.
@@ -32,7 +33,8 @@ pub(crate) enum SizeRefusal {
     NoNumber(String),
     #[error("the names of members {0} and {1} end in the same number: restart one with another --name")]
     SameNumber(String, String),
-    /// A wanted ordinal has no member. This may be temporary, because that member may still be joining.
+    /// Member names must end in the numbers 0 to size - 1, but one of these numbers has no member. This may be
+    /// temporary, because that member may still be joining.
     #[error(
         "no member has the number {missing}, so member {unwanted} is still needed. Numbers start at 0: start that \
          member, or use member remove"
@@ -52,7 +54,8 @@ pub(crate) fn is_wanted(name: &str, size: Option<u32>) -> bool {
     ordinal(name).zip(size).is_none_or(|(number, size)| number < u64::from(size))
 }
 
-/// Checks whether a member belongs in a cluster of `size` members. A standby always does, whatever its name.
+/// Checks whether a member belongs in a cluster of `size` members. A standby (a permanent learner) always does,
+/// whatever its name.
 pub(crate) fn is_member_wanted(member: &Member, size: Option<u32>) -> bool {
     member.is_standby() || is_wanted(&member.name, size)
 }

@@ -36,8 +36,8 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Requires every change that the newest compaction dropped to be removed from the store, regardless of cost, as a
-    /// request with `physical` demands.
+    /// Marks the newest compaction as requested with `physical`. Every change that it discards must then be removed
+    /// from the store, regardless of cost.
     pub(crate) fn mark_compaction_physical(&self) {
         self.shared.physical_compaction.store(self.view.compacted.0, Ordering::Relaxed);
     }
@@ -66,22 +66,23 @@ impl Reader {
     }
 }
 
-/// Removes the changes that one compaction dropped from the store. Only the thread that writes the store may use it.
+/// Removes from the store the changes that one compaction has made obsolete. Only the thread that writes the store may
+/// use it.
 pub struct Compaction {
     snapshot: Snapshot,
     /// The change at which removal continues, or `None` once it has finished.
     next: Option<FullRevision>,
     removed: u64,
-    /// The revision of the previous compaction if that one was partial. The changes that it dropped but left in the
-    /// store are not counted again in `removed`.
+    /// The revision of the previous compaction, if that one was allowed to leave obsolete changes in the store. Those
+    /// changes are not counted again in `removed`.
     previous_partial: Option<Revision>,
     phase: Phase,
     pass: Pass,
 }
 
 /// The current pass of a compaction over the store. Removing one small version means copying its whole block, which on
-/// a nearly full disk could stall the compaction long before it reaches most of the garbage. There, it makes two
-/// passes, and the first takes only the cheap removals.
+/// a nearly full disk could stall the compaction long before it reaches most of the garbage. On such a disk, the
+/// compaction makes two passes, and the first takes only the cheap removals.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pass {
     Single,
@@ -98,7 +99,8 @@ enum Pass {
 
 enum Phase {
     NotStarted,
-    /// The index is being compared with the digests to find the revision ranges that have nothing to remove.
+    /// The compaction compares the key index with the digests (change counts and checksums of revision ranges), to find
+    /// the ranges that have nothing to remove.
     Counting(Census),
     Removing(DigestRewrite),
 }
@@ -122,9 +124,9 @@ impl Compaction {
     /// Starts removing the changes that the newest published compaction dropped.
     pub fn begin(reader: &Reader) -> Self {
         let mut snapshot = reader.snapshot();
-        // Any index from the time of the compaction or later shows which versions to keep. Under random writes,
-        // however, a retained index soon shares no nodes with the newest one and doubles memory use. The compaction's
-        // incomplete hash already retains an index, so reuse that one.
+        // Any version of the key index from the time of the compaction or later shows which changes to keep. Under
+        // random writes, however, a retained index soon shares no nodes with the newest one and doubles memory use. The
+        // compaction's unfinished HashKV computation already retains an index, so reuse that one.
         if let Some(index) = snapshot.shared.hashes.index_at_compaction(&snapshot.view) {
             snapshot.view = Arc::new(index);
         }
@@ -151,18 +153,20 @@ impl Compaction {
         self.snapshot.compacted()
     }
 
-    /// Returns the number of dropped changes found so far, including any that a partial compaction leaves in the store.
+    /// Returns the number of obsolete changes that this compaction has found so far, including any that it leaves in
+    /// the store for a later compaction.
     pub fn removed(&self) -> u64 {
         self.removed
     }
 
-    /// Checks whether removal is blocked because a pinned snapshot still needs the changes.
+    /// Checks whether this compaction must wait, because a reader has pinned a snapshot that still needs the changes to
+    /// be removed.
     pub fn waits(&self) -> bool {
         self.snapshot.view.backend.pins.blocks_compaction(self.revision(), Instant::now())
     }
 
-    /// Examines about `limit` more changes. Returns `true` while more remain. Does nothing while a pin blocks the
-    /// removal.
+    /// Examines about `limit` more changes, and removes obsolete ones from the store. Returns `true` while more remain.
+    /// Does nothing while a reader's pinned snapshot still needs them.
     ///
     /// # Errors
     /// A storage error. The removal can then be restarted.
@@ -176,7 +180,8 @@ impl Compaction {
         let through = self.revision();
         let hashes = self.snapshot.shared.hashes.incomplete(through);
         let Some(mut guards) = hashes.iter().map(|hash| hash.try_lock()).collect::<Option<Vec<_>>>() else {
-            // A reader is completing a compaction hash, and no change may be removed until it is done.
+            // A reader is computing a compaction's HashKV from the store, and no change may be removed until it is
+            // done.
             return Ok(true);
         };
         self.step_census(&guards);
@@ -203,8 +208,8 @@ impl Compaction {
                     rewrite.add_leftover();
                 }
                 for hash in &mut guards {
-                    // An earlier compaction's hash may still be incomplete. Its own index decides which changes it
-                    // includes.
+                    // An earlier compaction's HashKV may still be incomplete. The key index as of that compaction
+                    // decides which changes that hash includes.
                     hash.add(stored, |index| match index.compacted == through {
                         true => kept,
                         false => index.keeps(stored.at, &pair.key),
@@ -245,8 +250,8 @@ impl Compaction {
         }
     }
 
-    /// Makes this compaction partial or a sweep. Call it before the first step. `previous_partial` is the revision of
-    /// the previous compaction if that one was partial.
+    /// Sets whether this compaction is partial, meaning that it may leave obsolete changes in the store. Call it before
+    /// the first step. `previous_partial` is the revision of the previous compaction if that one was partial.
     pub(crate) fn plan(&mut self, is_partial: bool, previous_partial: Option<Revision>) {
         self.pass = if is_partial { Pass::Partial } else { Pass::Single };
         self.previous_partial = previous_partial;
@@ -258,7 +263,8 @@ impl Compaction {
         self.pass == Pass::Partial
     }
 
-    /// Splits the rest of a sweep into two passes: first the removals that need little copying, then all others.
+    /// Splits the rest of a full (not partial) compaction into two passes: first the removals that need little copying,
+    /// then all others.
     pub(crate) fn use_two_passes(&mut self) {
         if let (Pass::Single, Some(from)) = (self.pass, self.next) {
             self.pass = Pass::First { from };
@@ -269,8 +275,8 @@ impl Compaction {
         if let Pass::First { from } = self.pass { Some(from) } else { None }
     }
 
-    /// Runs one step of the census, which finds the revision ranges that need not be read. Does nothing once it is
-    /// complete.
+    /// Runs one step of the search for revision ranges that have nothing to remove, and so need not be read. Does
+    /// nothing once that search is complete.
     fn step_census(&mut self, guards: &[HashGuard<'_>]) {
         let view = &self.snapshot.view;
         let mut census = match std::mem::replace(&mut self.phase, Phase::NotStarted) {
@@ -285,8 +291,8 @@ impl Compaction {
         self.phase = if census.step(view) {
             Phase::Counting(census)
         } else {
-            // A sweep must read ranges where a partial compaction left dropped changes. If it skipped a leftover put
-            // but removed the put's tombstone, the key would reappear after a restart.
+            // A full compaction must read the ranges where a partial one left obsolete changes. If it skipped a
+            // leftover put but removed the put's tombstone, the key would reappear after a restart.
             let must_read = |digest: &Digest| digest.has_leftovers && !self.is_partial();
             let may_skip =
                 |digest: &Digest| !must_read(digest) && guards.iter().all(|hash| hash.can_skip(digest));
@@ -300,8 +306,8 @@ impl Compaction {
     /// A storage error.
     pub fn finished(&self) -> Result<Vec<TableWrite>, Error> {
         let hashes = self.snapshot.shared.hashes.row(self.revision())?;
-        // A partial compaction omits `compact-finished`, so the next startup completes the removal, even with an
-        // earlier release.
+        // A compaction that may have left obsolete changes in the store omits the `compact-finished` row. The next
+        // startup then completes the removal, even with an earlier release.
         let swept = (!self.is_partial()).then(|| meta(COMPACT_FINISHED, self.revision()));
         Ok(hashes.into_iter().chain(swept).collect())
     }

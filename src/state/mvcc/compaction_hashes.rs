@@ -21,9 +21,9 @@ use crate::storage::{self, StoredChange, Table, TableWrite};
 
 /// The number of compaction hashes that are kept, as in etcd.
 const MAX_KEPT: usize = 10;
-/// Above this store size, an incomplete compaction hash may be discarded, as it is by a restart. It is expensive,
-/// because it keeps an old index in memory and completing it reads the store. Members then do not compare that
-/// compaction.
+/// Above this store size, a compaction's unfinished HashKV computation may be discarded, as it is by a restart. It is
+/// expensive, because it keeps an old key index in memory and completing it reads the store. Members then do not
+/// compare the hashes of that compaction.
 pub(super) const LARGE_STORE_BYTES: u64 = 256 << 20;
 /// The key of the meta row that stores the complete hashes. Each takes 24 bytes: its revision, the previous compacted
 /// revision, and the hash.
@@ -55,7 +55,7 @@ impl CompactionHashes {
         let mut entries = self.0.lock();
         let oldest = if entries.len() == MAX_KEPT { entries.pop_front() } else { None };
         // The first incomplete hash belongs to the running compaction and must stay. In a large store, the new hash
-        // replaces the second one, whose compaction is still waiting.
+        // replaces the second incomplete one, whose compaction has not started removing changes.
         let mut incomplete =
             (0..entries.len()).filter(|position| matches!(entries[*position], Entry::Incomplete(_)));
         let waiting =
@@ -100,7 +100,7 @@ impl CompactionHashes {
         })
     }
 
-    /// Returns the incomplete hashes of compactions up to `revision`.
+    /// Returns the hashes of compactions up to `revision` that have not been fully computed yet.
     pub fn incomplete(&self, revision: Revision) -> Vec<Arc<IncompleteHash>> {
         let entries = self.0.lock();
         let older = entries.iter().take_while(|entry| entry.revision() <= revision);
@@ -111,14 +111,15 @@ impl CompactionHashes {
         incomplete.collect()
     }
 
-    /// Returns the index as it was at the newest compaction of `view`, if that compaction's incomplete hash still
-    /// retains it.
+    /// Returns the key index as it was at the newest compaction of `view`, if it is still retained for computing that
+    /// compaction's hash.
     pub fn index_at_compaction(&self, view: &View) -> Option<View> {
         let index = self.incomplete(view.compacted).last()?.index.clone();
         (index.compacted == view.compacted && Arc::ptr_eq(&index.backend, &view.backend)).then_some(index)
     }
 
-    /// Completes all hashes up to `revision` and returns their meta row, or `None` if there are no hashes.
+    /// Finishes computing the hashes of all compactions up to `revision`, and returns the meta table row that stores
+    /// them, or `None` if there are no hashes.
     ///
     /// # Errors
     /// A storage error.
@@ -129,7 +130,8 @@ impl CompactionHashes {
         Ok(self.complete_row(revision))
     }
 
-    /// Returns the meta row for the complete hashes up to `revision`, omitting incomplete ones.
+    /// Returns the meta table row that stores the hashes of compactions up to `revision`, omitting those that are not
+    /// fully computed.
     pub fn complete_row(&self, revision: Revision) -> Option<TableWrite> {
         let mut value = Vec::new();
         for entry in self.0.lock().iter() {
@@ -234,8 +236,8 @@ impl IncompleteHash {
             }
         });
         if let Some(error) = read.err().or(failed) {
-            // Roll back the progress. It might end inside a revision range that the compaction skips and can only add
-            // as a whole.
+            // Roll back the partly computed hash. It might otherwise end inside a revision range that the compaction
+            // does not read, and whose precomputed checksum can only be added as a whole.
             *guard.progress = before;
             return Err(error);
         }
@@ -251,16 +253,16 @@ impl HashGuard<'_> {
         (index.compacted == revision).then(|| (index.tree.clone(), *previous))
     }
 
-    /// Checks whether the changes of `digest` can go unread, which requires that this hash needs either all or none of
-    /// them.
+    /// Checks whether the precomputed checksum in `digest` can stand in for reading its revision range. This hash must
+    /// need either all or none of the changes in that range.
     pub fn can_skip(&self, digest: &Digest) -> bool {
         let Range { start, end } = digest.revisions;
         let is_inside = |at: FullRevision| start < at && at < end;
         !is_inside(self.progress.next) && !is_inside(self.end())
     }
 
-    /// Adds the checksum of the next digest instead of its changes, if the hash needs them. The newest compaction keeps
-    /// all of these changes, so earlier compactions keep them too.
+    /// Adds the precomputed checksum of the next revision range instead of its changes, if this hash needs them. The
+    /// newest compaction keeps all of these changes, so earlier compactions keep them too.
     pub fn add_digest(&mut self, digest: &Digest) {
         let Range { start, end } = digest.revisions;
         if self.progress.next <= start && end <= self.end() {

@@ -124,7 +124,8 @@ pub(super) struct CompareEvaluator<'a> {
     txn: &'a TxnRequest,
     /// The number of range compares seen so far.
     ranges: usize,
-    /// Pointers that identify the failing range compares. `None` until the single pass over all of them has run.
+    /// Pointers that identify the failing range compares. `None` until all range compares have been evaluated together,
+    /// in one pass over the keys.
     failed: Option<BTreeSet<*const Compare>>,
 }
 

@@ -24,9 +24,11 @@ use crate::storage::checksum::ChecksumSuffix;
 pub(super) use new::NewDigests;
 pub(crate) use new::StoreDigester;
 
-/// The target size of a digest: about one store block, which a compaction always reads whole.
+/// The target number of bytes of changes that one digest (a checksum of a revision range) covers: about one store
+/// block, which a compaction always reads whole.
 const DIGEST_BYTES: u64 = if cfg!(test) { 256 } else { 15 << 10 };
-/// The number of keys or versions that one census step examines. The store cannot write a batch during a step.
+/// The number of keys or versions that a compaction examines per step while it looks for revision ranges to skip. The
+/// store cannot write a batch during a step.
 const KEYS_PER_STEP: usize = if cfg!(test) { 150 } else { 1 << 18 };
 
 /// The count and checksum of the changes in a revision range that no compaction has dropped. The range may start or end
@@ -35,7 +37,8 @@ const KEYS_PER_STEP: usize = if cfg!(test) { 150 } else { 1 << 18 };
 pub(super) struct Digest {
     pub revisions: Range<FullRevision>,
     changes: u32,
-    /// Whether the digest covers few bytes. Its blocks are then small, and worth merging when a neighbour is rewritten.
+    /// Whether this revision range has few bytes of changes. Its store blocks are then small, and worth merging when a
+    /// compaction rewrites a neighbouring range.
     is_small: bool,
     /// Whether the store may still hold dropped changes in this range. A compaction that must remove them all cannot
     /// skip it.
@@ -43,32 +46,34 @@ pub(super) struct Digest {
     pub hash: ChecksumSuffix,
 }
 
-/// The digests that one compaction leaves for the next.
+/// The digests (change counts and checksums of revision ranges) that one compaction leaves for the next.
 #[derive(Default)]
 pub(super) struct Digests {
     /// The digests in revision order, without overlaps.
     list: Vec<Digest>,
-    /// The revision of the compaction that left these digests, if it finished. All of them were valid at that point.
+    /// The revision of the compaction that left these digests, if it finished. At that point, each digest matched the
+    /// changes that were kept in its revision range.
     valid_at: Option<Revision>,
 }
 
-/// Compares the index with the digests, in steps, to find the revision ranges in which a compaction drops nothing.
+/// Compares the key index with the change counts in the digests, in steps, to find the revision ranges in which a
+/// compaction has nothing to remove.
 pub(super) struct Census {
     digests: Vec<Digest>,
-    /// For each digest, the number of changes found so far: dropped changes if `unpruned` is set, and kept changes
-    /// otherwise.
+    /// For each digest, the number of changes found so far in its revision range: those that the compaction drops if
+    /// `unpruned` is set, and those that it keeps otherwise.
     found: Vec<u32>,
-    /// An index that still has every change in the digests, and the revision of the compaction that left the digests.
-    /// With it, the census counts dropped changes. Only keys with old versions or tombstones have any, so most keys of
-    /// a large store are skipped.
+    /// A key index that still has every change in the digests, and the revision of the compaction that left the
+    /// digests. With it, dropped changes are counted instead of kept ones. Only keys with old versions or tombstones
+    /// have any, so most keys of a large store are skipped.
     unpruned: Option<(Tree, Revision)>,
     next_key: Vec<u8>,
 }
 
 impl Census {
-    /// Starts a census of `digests` and `new`. `new` must be sorted by start revision, and cover only revisions that no
-    /// compaction has touched. `unpruned` is the index before this compaction pruned it, with the previous compacted
-    /// revision.
+    /// Starts checking which revision ranges of `digests` and `new` have nothing for a compaction to remove. `new` must
+    /// be sorted by start revision, and cover only revisions that no compaction has touched. `unpruned` is the key
+    /// index before this compaction pruned it, with the previous compacted revision.
     pub fn new(mut digests: Digests, new: Vec<Digest>, unpruned: Option<(Tree, Revision)>) -> Self {
         if digests.list.is_empty() {
             // After startup, the new digests cover the whole store, so move them instead of copying.
@@ -83,7 +88,8 @@ impl Census {
         Self { found: vec![0; digests.list.len()], digests: digests.list, unpruned, next_key: Vec::new() }
     }
 
-    /// Counts the changes of the next group of keys. Returns `true` while more keys remain.
+    /// Counts the changes of the next group of keys, each towards the digest that covers its revision. Returns `true`
+    /// while more keys remain.
     pub fn step(&mut self, view: &View) -> bool {
         if self.digests.is_empty() {
             return false;
@@ -116,8 +122,8 @@ impl Census {
         entries.next().map(|entry| self.next_key = entry.key().to_vec()).is_some()
     }
 
-    /// Ends the census and selects the digests whose changes the compaction need not read. `may_skip` can veto each
-    /// one.
+    /// Uses the finished counts to select the digests whose revision ranges the compaction need not read. `may_skip`
+    /// can veto each one.
     pub fn finish(self, through: Revision, may_skip: impl Fn(&Digest) -> bool) -> DigestRewrite {
         let end = FullRevision::start_of(Revision(through.0 + 1));
         let expected = |digest: &Digest| if self.unpruned.is_some() { 0 } else { digest.changes };
@@ -167,8 +173,8 @@ pub(super) struct DigestRewrite {
     /// The number of digests at the front of `ring` that the compaction has yet to reach.
     upcoming: usize,
     open: OpenDigest,
-    /// The first change that has not been added. It filters duplicates, because the store visits some changes again
-    /// after a full disk.
+    /// The first change that has not been added to a digest. It filters out duplicates, because the store visits some
+    /// changes again after the disk was full.
     next: FullRevision,
 }
 
@@ -224,7 +230,8 @@ impl DigestRewrite {
         }
     }
 
-    /// Skips the unchanged digests that start before `revision`, and calls `on_skip` for each.
+    /// Moves past the unchanged digests that start before `revision`, whose revision ranges the compaction does not
+    /// read. Calls `on_skip` for each.
     pub fn skip_to(&mut self, revision: FullRevision, mut on_skip: impl FnMut(&Digest)) {
         while self.upcoming > 0
             && self.ring[0].revisions.start < revision
@@ -250,12 +257,12 @@ impl DigestRewrite {
         self.next = kept.at.successor();
     }
 
-    /// Records that the next change is dropped but may remain in the store.
+    /// Records that the compaction drops the next change, but may leave it in the store.
     pub fn add_leftover(&mut self) {
         self.open.has_leftovers = true;
     }
 
-    /// Closes the open digest just before `end`.
+    /// Finishes the digest that is being built, so that its revision range ends just before `end`.
     pub fn close(&mut self, end: FullRevision) {
         if self.open.start >= end {
             return;

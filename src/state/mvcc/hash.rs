@@ -43,13 +43,14 @@ impl Reader {
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<Option<HashKv>, Error> {
         loop {
-            // Take the snapshot before looking up the hash. A compaction's hash is registered before its view is
-            // published, so the lookup cannot miss a compaction that the snapshot has.
+            // Take the snapshot before looking up a hash that a compaction recorded. That hash is registered before the
+            // compaction becomes visible to readers, so the lookup cannot miss a compaction that the snapshot has.
             let snapshot = self.snapshot();
             if let Some(kept) = self.shared.hashes.at(Revision(revision))? {
                 return Ok(Some(kept));
             }
-            // Pinning fails only if a compaction was published since the snapshot was taken. Retry with a new one.
+            // Protect the snapshot's changes from compaction. This fails only if a compaction was published since the
+            // snapshot was taken, so retry with a new snapshot.
             let Ok(pin) = snapshot.pin(Instant::now() + PIN_TIME) else { continue };
             let hashed = snapshot.hash_changes(revision, is_wanted)?;
             let is_complete = pin.holds(Instant::now()) || snapshot.has_newest_compaction();
@@ -112,7 +113,8 @@ impl Snapshot {
         early_result.unwrap_or(Ok(Some(HashKv { hash, compacted, revision: at })))
     }
 
-    /// Checks whether any key exists. If none does, HashKV selects changes by a different rule.
+    /// Checks whether any key exists. If none does, HashKV includes the changes that the last compaction kept, instead
+    /// of only those that are still visible.
     pub(crate) fn has_keys(&self) -> bool {
         self.any_live(self.view.revision)
     }

@@ -91,19 +91,21 @@ impl Version {
     }
 }
 
-/// Runs of old versions stop being merged at this length, because a put would wait too long for the copy.
+/// The sorted arrays (runs) that hold old versions stop being merged at this length, because a put would wait too long
+/// for the copy.
 const LONG_RUN: usize = 4096;
 
 /// Identifies a key within its index leaf. Unlike the key's position, it does not change when other keys are inserted.
 pub type KeyNumber = u8;
 
-/// A superseded version together with the number of its key. It is no larger than a `Version`.
+/// A superseded version, with the number that identifies its key within the index leaf. It is no larger than a
+/// `Version`.
 #[derive(Clone, Copy, Debug)]
 struct OldVersion {
     main: Revision,
     sub: u32,
     key: KeyNumber,
-    /// The lower three bytes of `PairLocation::bytes`; 0 for a pair of 16 MiB or more.
+    /// The size of the encoded key-value pair, in three bytes; 0 for a pair of 16 MiB or more.
     bytes: [u8; 3],
     created: Revision,
     version: i64,
@@ -156,7 +158,7 @@ impl OlderVersions {
         self.runs.is_empty()
     }
 
-    /// Returns the versions of `key` as one slice per run, oldest first.
+    /// Returns the superseded versions of `key`, oldest first, as one slice for each run (sorted array) of versions.
     fn in_each_run(&self, key: KeyNumber) -> impl DoubleEndedIterator<Item = &[OldVersion]> {
         self.runs.iter().filter_map(move |run| {
             let tail = &run[run.partition_point(|old| old.key < key)..];

@@ -32,8 +32,8 @@ pub(super) struct UnreadPairs {
     pub locations: Vec<PairLocation>,
     /// The total size of the pairs as encoded protobuf fields.
     pub bytes: usize,
-    /// The positions in `locations` of the key range with the most pairs. Only that range is checked for scattering,
-    /// because overlapping ranges would look scattered when taken together.
+    /// The positions in `locations` of the key range with the most pairs. Only that range is used to estimate whether
+    /// the pairs are scattered across the store, because overlapping ranges would look scattered when taken together.
     longest: Range<usize>,
 }
 
@@ -59,7 +59,7 @@ pub struct LazyPairs {
     snapshot: Snapshot,
     /// Protects the pairs from compactions until all of them have been read.
     pin: Option<CompactionPin>,
-    /// The latest time to which the pin can be extended.
+    /// The latest time until which the pairs' protection from compaction can be extended.
     pin_deadline: Instant,
     locations: Vec<PairLocation>,
     /// The number of pairs that have been read.
@@ -118,7 +118,7 @@ impl LazyPairs {
         self.locations.capacity() * size_of::<PairLocation>()
     }
 
-    /// Returns an upper bound on the memory that one part needs.
+    /// Returns an upper bound on the memory that reading one part of the response needs.
     pub(crate) fn max_part_bytes(&self) -> usize {
         let largest = self.locations.iter().map(PairLocation::length).max().unwrap_or(0);
         bytes_of(&self.locations).min(self.part_bytes + largest)
@@ -167,7 +167,8 @@ fn needed_memory(locations: &[PairLocation]) -> Option<usize> {
     let main = |location: &PairLocation| location.revision().main.0;
     let (first, last) = (locations.iter().map(main).min()?, locations.iter().map(main).max()?);
     let bytes = bytes_of(locations).max(1);
-    // The estimate assumes that the store holds no other pairs between the first and last of these revisions.
+    // Estimate how many revisions fit into `size` bytes, assuming that the store holds no other pairs between the
+    // oldest and the newest pair of the response.
     let revisions_in = |size: usize| (last.abs_diff(first) as usize + 1).saturating_mul(size) / bytes;
     let revisions_per_block = i64::try_from(revisions_in(BLOCK_BYTES)).unwrap_or(i64::MAX).max(1);
     let pairs_per_part = (locations.len().saturating_mul(PART_BYTES) / bytes).max(1);

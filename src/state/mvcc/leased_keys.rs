@@ -192,7 +192,7 @@ impl LeasedKeys {
         })
     }
 
-    /// Frees a list for reuse by another lease, and returns its records.
+    /// Frees a lease's key list for reuse by another lease, and returns its length-prefixed keys.
     fn release(&mut self, list: u32) -> Vec<u8> {
         let KeyList { lease, records, .. } = std::mem::take(&mut self.lists[list as usize]);
         self.list_of_lease.remove(&lease);

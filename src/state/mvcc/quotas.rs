@@ -24,8 +24,8 @@ impl Reader {
         self.prefix_quotas.as_deref()
     }
 
-    /// Returns the part of `Sizes::in_use` that the newest versions of existing keys take. Nearly all of the remainder
-    /// is history.
+    /// Returns the part of the store's logical size (`dbSizeInUse`) that the newest versions of existing keys take.
+    /// Nearly all of the remainder is history.
     pub(crate) fn live_bytes_in_use(&self) -> u64 {
         let tree = &self.shared.view.load().tree;
         tree.live_bytes(&[], None) + tree.live() * CHANGE_KEY_BYTES

@@ -139,7 +139,7 @@ impl RangeCursor {
         let size = |(key, version): &Row<'_>| match version.location.length() {
             // Allow 32 bytes for the revision and version fields.
             _ if self.keys_only => key.len() + 32,
-            // The length is unknown, because the pair is large.
+            // The index has no length for a very large pair, so assume that it fills the whole chunk.
             0 => max_bytes,
             length => length,
         };
@@ -216,7 +216,7 @@ impl Source<'_> {
         self.load(self.find(request)?)
     }
 
-    /// Reads the pairs that a selection lacks.
+    /// Completes a range result by reading the key-value pairs for which it has only locations so far.
     pub fn load(
         &self,
         RangeSelection { mut result, locations }: RangeSelection,
@@ -252,7 +252,8 @@ impl Source<'_> {
         result.more = apply_limit(&mut rows, limit);
         let mut locations = Vec::new();
         match (request.keys_only, request.sort_target()) {
-            // The pairs had to be read for sorting, so as in etcd, the result includes their leases.
+            // A `keys_only` range sorted by value had to read its pairs, so as in etcd, the result includes their
+            // leases.
             (true, SortTarget::Value) => result.pairs = self.without_values(&rows)?,
             (true, _) => result.pairs = self.pairs(rows, true)?,
             (false, _) => locations = self.locations(rows),

@@ -39,19 +39,21 @@ pub(super) struct TxnGaps {
 }
 
 impl TxnGaps {
-    /// Returns the response to the next range, and records the pairs that it still lacks.
+    /// Returns the response to the transaction's next range, and records which of its key-value pairs must still be
+    /// read.
     pub fn select(&mut self, snapshot: &Snapshot, request: &RangeRequest) -> Result<RangeResponse, Error> {
-        // As in etcd, the inner headers have only the revision.
+        // As in etcd, the headers of the responses inside a transaction have only the revision.
         let (response, unread) =
             snapshot.select(request, &ResponseHeader::default(), &mut |bytes| bytes <= SMALL_BYTES)?;
         self.gaps.push(unread.bytes);
-        // Check the size after each range, to fail before the locations of later ranges waste memory.
+        // Check the response against gRPC's size limit after each range, to fail before the pair locations of later
+        // ranges waste memory.
         checked_len(self.unread.bytes + unread.bytes)?;
         self.unread.append(unread);
         Ok(response)
     }
 
-    /// Records that the next range already has all of its pairs.
+    /// Records that the transaction's next range response already has all of its key-value pairs.
     pub fn skip(&mut self) {
         self.gaps.push(0);
     }
@@ -114,8 +116,8 @@ impl Snapshot {
         Ok(RangeOutput::Complete(Reply::range(response)?))
     }
 
-    /// Returns the encoded response to a transaction that has only ranges. `path` must have been chosen on this
-    /// snapshot.
+    /// Returns the encoded response to a transaction that has only ranges. `path` gives the branches to take, and must
+    /// come from evaluating the compares on this snapshot.
     ///
     /// # Errors
     /// `Compacted`, `FutureRevision`, `TooLong`, a storage error.
@@ -149,8 +151,8 @@ impl Snapshot {
         gaps.encode(response, self, may_load, |until| self.pin(until))
     }
 
-    /// Returns the response to a range, and the pairs that it still lacks. The response has either all of its pairs or
-    /// none.
+    /// Returns the response to a range, and the locations of the key-value pairs that must still be read for it. The
+    /// response has either all of its pairs or none.
     fn select(
         &self,
         request: &RangeRequest,

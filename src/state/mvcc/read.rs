@@ -122,9 +122,9 @@ impl Deref for SharedOwner {
     }
 }
 
-/// The published changes that the store has not fsynced yet, in order. It needs a lock because the writer, the store
+/// The published changes that the store has not fsynced yet, in order. It needs a lock because `apply`, the store
 /// thread and readers all use it. The lock is held for one search or append. A reader that is descheduled while holding
-/// it blocks `apply`, so lookups of older changes check `first_unwritten` and skip the lock.
+/// it blocks `apply`, so lookups of changes that are known to be in the store skip the lock.
 #[derive(Clone, Default)]
 pub struct WriteBuffer(Arc<Unwritten>);
 

@@ -71,7 +71,7 @@ impl ReadCost {
         self.bytes += keys as usize * bytes_per_key;
     }
 
-    /// Checks whether a range sorts by value. If so, `bytes` is too low until `count_sorts` is called.
+    /// Checks whether a range sorts by value. If so, the memory estimate is too low until `count_sorts` is called.
     pub fn has_sorts(&self) -> bool {
         !self.sorts.is_empty()
     }

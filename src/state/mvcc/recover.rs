@@ -39,8 +39,8 @@ pub struct RecoveredKeyspace {
     pub compaction_is_open: bool,
 }
 
-/// The recovered key space with its leased keys grouped by lease, as the server needs them. Building the flat list of
-/// `RecoveredKeyspace` would delay startup when there are millions.
+/// The recovered key space with its leased keys grouped by lease, as the server needs them. Building a flat list of
+/// leased keys, as `RecoveredKeyspace` has, would delay startup when there are millions.
 pub(crate) struct RecoveredIndex {
     pub keyspace: Keyspace,
     pub leased_keys: LeasedKeys,

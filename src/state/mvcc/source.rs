@@ -100,8 +100,8 @@ impl Source<'_> {
         Ok(fields)
     }
 
-    /// Copies pairs into the gaps reserved for them in `fields`. They are read in store order, so each block is loaded
-    /// once, even if the keys were not written in key order.
+    /// Copies the pairs at `locations` into the space reserved for them in the encoded response `fields`. They are read
+    /// in store order, so each block is loaded once, even if the keys were not written in key order.
     pub fn fill(&self, locations: &[PairLocation], fields: &mut PairFields) -> Result<(), Error> {
         for (number, sorted) in self.in_store_order(locations).chunks(LOOKUP_BATCH).enumerate() {
             if self.options.yields && number > 0 {
@@ -144,8 +144,8 @@ impl Source<'_> {
                 left.cmp(right)
             });
         } else {
-            // A sort this small takes a few ms at most, so it does not yield. Counting its steps would make reading a
-            // page of keys 10 % slower.
+            // A sort this small takes a few ms at most, so it does not yield the CPU. Counting its steps to decide when
+            // to yield would make reading a page of keys 10 % slower.
             sorted.sort_unstable();
         }
         sorted

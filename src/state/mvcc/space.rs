@@ -63,8 +63,8 @@ impl Snapshot {
         largest.finish(prefix)
     }
 
-    /// Returns the largest child prefixes of `prefix`, but replaces a child that uses at least 90% of the space with
-    /// its own children.
+    /// Returns the child prefixes of `prefix` (its extensions to the next separator) that use the most space, but
+    /// replaces a child that uses at least 90% of the space with its own children.
     pub(crate) fn space_overview(&self, prefix: &[u8], spans: &[KeySpan], limit: usize) -> SpaceResponse {
         let (mut space, mut parent_bytes) = (self.space(prefix, spans, limit), prefix.len());
         for _ in 0..OVERVIEW_LEVELS {

@@ -16,7 +16,8 @@ use crate::base::ids::{FullRevision, Revision};
 use crate::base::yielding::YieldCounter;
 use crate::storage::{StoredChange, TableWrite};
 
-/// The compaction pins of all readers. They need a lock because `apply`, readers and the store thread all use them.
+/// The pins (time-limited holds) with which readers keep compactions from removing changes. They need a lock because
+/// `apply`, readers and the store thread all use them.
 #[derive(Default)]
 pub(super) struct Pins(Mutex<PinTable>);
 
@@ -120,14 +121,14 @@ impl Snapshot {
         self.shared.hashes.row(self.view.compacted)
     }
 
-    /// Returns the meta table rows for this snapshot, as if its compaction had finished.
+    /// Returns the meta table rows for this snapshot, as if its newest compaction had finished.
     pub fn meta_rows(&self) -> Vec<TableWrite> {
         let compacted = Some(self.view.compacted).filter(|compacted| *compacted >= Revision(0));
         meta_rows(self.view.revision, compacted, compacted)
     }
 
-    /// Returns the changes starting at `from`, omitting those that the compaction dropped, whether or not the store has
-    /// removed them yet. Stops after reading about `bytes` of pairs.
+    /// Returns the changes starting at `from`, omitting those that the snapshot's newest compaction made obsolete,
+    /// whether or not the store has removed them yet. Stops after reading about `bytes` of pairs.
     ///
     /// # Errors
     /// A storage error.
@@ -166,12 +167,12 @@ impl Snapshot {
     }
 
     fn keeps(&self, stored: &StoredChange) -> Result<bool, Error> {
-        // Most changes are newer than the compaction, and need not be decoded.
+        // Most changes are newer than the compacted revision, so they are kept and need not be decoded.
         Ok(stored.at.main > self.view.compacted || self.view.keeps(stored.at, &decode(stored)?.key))
     }
 
-    /// Counts the changes in the index that the compaction kept. This is the total that `slice` must return over the
-    /// whole snapshot.
+    /// Counts the changes in the index that survive the snapshot's newest compaction. Reading the whole snapshot with
+    /// `slice` must return this many.
     pub fn count_changes(&self) -> u64 {
         let compacted = self.view.compacted;
         let (mut count, steps) = (0, YieldCounter::new(true));
@@ -185,8 +186,8 @@ impl Snapshot {
         count
     }
 
-    /// Returns about `bytes` of changes starting at `from`, from the store and the write buffer, including dropped
-    /// ones.
+    /// Returns about `bytes` of changes starting at `from`, from the store and the write buffer, including compacted
+    /// changes that have not been removed yet.
     fn stored_slice(&self, from: FullRevision, bytes: usize) -> Result<ChangeSlice, Error> {
         let end = FullRevision::start_of(Revision(self.view.revision.0 + 1));
         let mut collector = SliceCollector { changes: Vec::new(), remaining_bytes: bytes };
@@ -216,8 +217,8 @@ impl SliceCollector {
 }
 
 impl Keyspace {
-    /// Returns a snapshot of the current state, and a pin that protects it from compaction. No check is needed, because
-    /// only the caller can publish a newer compaction.
+    /// Returns a snapshot of the current state, and a pin that protects it from compaction. There is no need to check
+    /// for a newer compaction, because only the caller can publish one.
     ///
     /// # Panics
     /// If there are unpublished changes.

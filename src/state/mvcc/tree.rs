@@ -149,7 +149,7 @@ impl<'a> Entry<'a> {
 pub struct Range<'a> {
     /// The inner nodes above the leaf, each with the index of the next child.
     path: Vec<(&'a Inner, usize)>,
-    /// The number of children, in the last node of `path`, whose keys are all known to be below `to`.
+    /// The number of children of the current leaf's parent whose keys are all known to be below the end of the range.
     in_range: Option<usize>,
     /// The current leaf, and its remaining slots.
     leaf: Option<(&'a Leaf, std::ops::Range<usize>)>,
@@ -221,7 +221,7 @@ impl<'a> Range<'a> {
         self.leaf = Some((leaf, first..end));
     }
 
-    /// Checks whether all keys of the current child are known to be below `to`.
+    /// Checks whether all keys of the child node being visited are known to be below `to`, the end of the range.
     fn is_in_range(&mut self, to: &[u8]) -> bool {
         let Some((inner, next)) = self.path.last() else { return false };
         *next <= *self.in_range.get_or_insert_with(|| inner.child_of(to))

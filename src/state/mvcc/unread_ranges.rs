@@ -29,7 +29,8 @@ pub struct UnreadRanges {
     /// The deferred ranges, each with its position among all ranges of the transaction.
     unread: Vec<(usize, Snapshot, RangeRequest)>,
     range_count: usize,
-    /// The combined size of the ranges so far. Once it exceeds a limit, all later ranges are deferred.
+    /// The combined size of the transaction's ranges so far. Once it exceeds a limit, `apply` leaves all later ranges
+    /// for the caller to read.
     read_keys: u64,
     read_bytes: usize,
     /// Whether `keys_only` ranges return the lease of each key.
@@ -126,7 +127,8 @@ impl UnreadRanges {
             }
         }
         match self.unread.first() {
-            // Any of the snapshots will do: all read the same store, and `self.pin` has kept their pairs in it.
+            // The snapshot of any deferred range will do: all read the same store, and `self.pin` has kept compactions
+            // from removing their pairs.
             Some((_, snapshot, _)) => {
                 gaps.encode(response, snapshot, may_load, |until| Ok(snapshot.pin_unchecked(until)))
             }

@@ -147,8 +147,8 @@ impl Pieces {
         self.section = match self.section {
             Section::Header => {
                 self.encoder.push(&Record::Header(self.source.header()))?;
-                // Fetch the compaction hashes here, not when the snapshot is captured. Completing one reads the store,
-                // which must not block `apply`.
+                // Fetch the HashKV values of recent compactions here, not when the snapshot is captured. Computing an
+                // unfinished one reads the store, which must not block `apply`.
                 let hashes = self.source.snapshot.hashes_row()?;
                 self.source.add_rows(hashes);
                 Section::Rows(0)

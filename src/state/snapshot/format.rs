@@ -17,7 +17,8 @@ use super::Error;
 use crate::base::ids::{FullRevision, LogIndex, LogPosition, Revision, Term};
 use crate::storage::{StoredChange, Table};
 
-/// Maximum size of a snapshot chunk. With 128 KiB, a new member takes a third longer to receive a snapshot.
+/// Maximum size of a snapshot chunk. With chunks of 128 KiB instead, a new member takes a third longer to receive a
+/// snapshot.
 pub const MAX_PIECE_BYTES: usize = 1 << 20;
 const CHUNK_HEADER_BYTES: usize = 16;
 /// A chunk is sent once it reaches this size. The margin below the maximum means that records rarely span two chunks.
@@ -322,7 +323,7 @@ pub(super) struct Decoder {
     payload: Bytes,
     /// The offset in `payload` up to which records have been decoded.
     at: usize,
-    /// The offset in `payload` up to which `consumed` is current.
+    /// The offset in `payload` up to which bytes have been added to the running checksum.
     checksummed: usize,
     /// The bytes so far of a record that spans chunks.
     partial: BytesMut,

@@ -21,7 +21,7 @@ use crate::storage::{self, Store, StoreBatch, StoredChange, Table, TableWrite};
 
 /// The detail of `Error::Damaged` for a snapshot that ended before its trailer.
 pub(super) const INCOMPLETE: &str = "it is incomplete";
-/// Size of each batch written to the staged store. Larger writes would delay WAL fsyncs.
+/// Size of each batch written to the new store that receives a snapshot. Larger writes would delay WAL fsyncs.
 const BATCH_BYTES: usize = 512 << 10;
 
 /// Estimated overhead of a row or change in memory.
@@ -244,9 +244,9 @@ impl IncomingSnapshot {
     }
 }
 
-/// Builds the index from the written changes on its own thread, which exits when this value is dropped. The channel is
-/// unbuffered, so at most two batches are in memory. This matters because one batch can hold a record of
-/// [`MAX_RECORD_BYTES`](super::format::MAX_RECORD_BYTES).
+/// Builds the key index from a snapshot's changes on its own thread, which exits when this value is dropped. The
+/// channel to that thread is unbuffered, so at most two batches are in memory. This matters because one batch can hold
+/// a record of up to 1 GiB ([`MAX_RECORD_BYTES`](super::format::MAX_RECORD_BYTES)).
 struct IndexThread {
     batches: SyncSender<Arc<StoreBatch>>,
     thread: JoinHandle<Recovery>,
@@ -276,7 +276,8 @@ impl IndexThread {
     }
 }
 
-/// Recovers the replicated state from the staged store, as at startup. `recovery` must already contain all changes.
+/// Recovers the replicated state from the store that a snapshot was written to, as at startup. `recovery` must already
+/// contain all changes.
 fn recover(staged_store: StagedStore, recovery: Recovery, header: Header) -> Result<ReceivedSnapshot, Error> {
     let store = &staged_store.store;
     let recovered = recovery.finish_index(store.clone())?;

@@ -17,13 +17,14 @@ use crate::base::ids::FullRevision;
 #[derive(Clone, Default)]
 pub struct OpenBlock {
     pub(super) entries: Vec<BlockEntry>,
-    /// Total `BlockEntry::fill` of the entries. The block is full when this reaches `BLOCK_BYTES`.
+    /// The bytes that the entries count towards the block size limit. The block is full when this reaches
+    /// `BLOCK_BYTES`.
     pub(super) fill: usize,
 }
 
 impl OpenBlock {
-    /// Returns the open block that remains after the cleaner has moved the blocks in `moved`. If the open block is
-    /// among them, it has been closed, so the result is empty.
+    /// Returns the open (newest, unfinished) block that remains after the cleaner, which reclaims file space, has moved
+    /// the blocks in `moved`. If the open block is among them, it has been closed, so the result is empty.
     pub fn after_cleaning(&self, moved: &BlockChanges) -> Self {
         let first = self.entries.first().map(|entry| entry.at);
         if moved.added.iter().any(|block| Some(block.first) == first) {
@@ -34,7 +35,8 @@ impl OpenBlock {
     }
 
     /// Adds the changes of a store batch, closing the block and starting a new one whenever it is full. `pairs` holds
-    /// the extents of the large key-value pairs, in order. Returns the blocks that must be written.
+    /// the file locations of the key-value pairs that are too large for a block, in order. Returns the blocks that must
+    /// be written.
     pub fn add(&mut self, changes: &[StoredChange], pairs: &[Extent]) -> Vec<NewBlock> {
         let (mut blocks, mut pairs) = (Vec::new(), pairs.iter());
         for change in changes {
@@ -103,12 +105,12 @@ impl NewBlock {
 pub struct BlockChanges {
     pub added: Vec<NewBlock>,
     pub removed: Vec<FullRevision>,
-    /// Extents of the large key-value pairs that were written for the batch.
+    /// File locations of the batch's new key-value pairs that are too large to be stored inside a block.
     pub pairs: Vec<Extent>,
-    /// Extents of the large key-value pairs that the batch removes.
+    /// File locations of the key-value pairs that the batch removes and that were stored outside their blocks.
     pub dropped: Vec<Extent>,
-    /// Blocks that stay in place while their summaries move: first revision, block extent, and summary. The summary is
-    /// `None` if it was unreadable, and is then dropped.
+    /// Blocks that stay in place while their summaries (copies without values) move: first revision, block extent, and
+    /// summary. The summary is `None` if it was unreadable, and is then dropped.
     pub summaries: Vec<(FullRevision, Extent, Option<Vec<u8>>)>,
 }
 
@@ -187,8 +189,8 @@ impl Blocks {
         self.files.start_block_writeback();
     }
 
-    /// Adds the database rows for `changes` to `batch`, and writes the block summaries. `extents` is the result of
-    /// `write_blocks`.
+    /// Adds the database rows for `changes` to `batch`, and writes the block summaries (copies without values).
+    /// `extents` are the file locations of the closed blocks, as returned by `write_blocks`.
     pub fn add_rows(
         &self,
         changes: BlockChanges,
@@ -246,8 +248,8 @@ impl Blocks {
         WrittenBlocks { added, removed, replaced, new_extents, old_extents }
     }
 
-    /// Writes block summaries and returns their extents. On failure, it returns no extents instead of failing the
-    /// batch, because startup works without summaries.
+    /// Writes block summaries (copies without values) and returns their extents. On failure, it returns no extents
+    /// instead of failing the batch, because startup works without summaries.
     fn write_summaries(&self, summaries: &[&[u8]]) -> Vec<Extent> {
         if summaries.is_empty() {
             return Vec::new();
@@ -276,17 +278,18 @@ impl Blocks {
         }
     }
 
-    /// Marks extents that no row references as dead, so that the cleaner can reclaim them.
+    /// Marks file extents that no database row references as dead, so that their space can be reclaimed.
     pub fn free(&self, unused: &[Extent]) {
         self.files.free(unused);
     }
 
-    /// Marks the extents written for a rolled-back batch as dead.
+    /// Marks the file extents written for a rolled-back batch as dead, so that their space can be reclaimed.
     pub fn free_new(&self, written: &WrittenBlocks) {
         self.files.free(&written.new_extents);
     }
 
-    /// Marks the extents that a batch has replaced or removed as dead. The batch must be durable.
+    /// Marks the file extents that a batch has replaced or removed as dead, so that their space can be reclaimed. The
+    /// batch must be durable.
     pub fn free_old(&self, written: &WrittenBlocks) {
         self.files.free(&written.old_extents);
     }

@@ -28,8 +28,8 @@ pub(super) const BLOCK_BYTES: usize = 15 << 10;
 /// A key-value pair of at least this size closes its block. Releases up to 0.5.0 stored blocks smaller than this in
 /// database rows.
 pub(super) const MIN_BYTES_IN_FILE: usize = 8 << 10;
-/// New key-value pairs above this size are stored outside their block, in their own extent. When the cleaner moves such
-/// a pair, it stores the pair inline in a block.
+/// New key-value pairs above this size are stored outside their block, in their own extent. When such a pair is moved
+/// to reclaim file space, it is stored inline in a block.
 pub(super) const MAX_PAIR_BYTES: usize = 32 << 10;
 
 pub(super) const CHANGE_BYTES: usize = 17;
@@ -66,9 +66,9 @@ impl BlockEntry {
         }
     }
 
-    /// Checks whether this entry closes its block. `fill` is the block's size including this entry. A pair of at least
-    /// `MIN_BYTES_IN_FILE` always closes its block: if two such pairs shared a block, a compaction that drops one would
-    /// have to copy the other.
+    /// Checks whether this entry closes its block. `fill` is the block's size including this entry. An inline key-value
+    /// pair of at least 8 KiB always closes its block: if two such pairs shared a block, a compaction that drops one
+    /// would have to copy the other.
     pub fn ends_block(&self, fill: usize) -> bool {
         fill >= BLOCK_BYTES || matches!(&self.pair, Pair::Inline(pair) if pair.len() >= MIN_BYTES_IN_FILE)
     }
@@ -81,8 +81,9 @@ impl BlockEntry {
     }
 }
 
-/// Returns how much a change counts towards `BLOCK_BYTES`. An external pair counts for 1/64 of its length, which limits
-/// a block to about 1 MiB of them. The limit matters because a compaction loads all pairs of a block at once.
+/// Returns how much a change counts towards the block size limit. A key-value pair stored outside the block counts for
+/// 1/64 of its length, which limits a block to about 1 MiB of them. The limit matters because a compaction loads all
+/// pairs of a block at once.
 fn fill(pair_bytes: usize, is_external: bool) -> usize {
     CHANGE_BYTES + if is_external { pair_bytes / 64 } else { pair_bytes }
 }
@@ -144,7 +145,8 @@ pub(super) struct Block {
     /// read may touch hundreds of blocks.
     first: FullRevision,
     last: FullRevision,
-    /// One "recently read" bit per `EvictionReason`. A read sets all bits, and `take_read_mark` clears one.
+    /// One "recently read" bit for each kind of cache eviction (`EvictionReason`). A read sets all bits, and an
+    /// eviction pass clears its own.
     read_marks: AtomicU8,
     /// Counts the block's memory against the cache limit until the block is dropped.
     _charge: Option<MemoryCharge>,
@@ -263,7 +265,7 @@ impl Block {
     }
 
     pub fn mark_read(&self) {
-        // Write only if needed, because concurrent readers share this cache line.
+        // Set the "recently read" bits only if one is clear, because concurrent readers share this CPU cache line.
         if self.read_marks.load(Ordering::Relaxed) != EvictionReason::ALL {
             self.read_marks.store(EvictionReason::ALL, Ordering::Relaxed);
         }
@@ -283,7 +285,7 @@ impl Block {
         CHECKSUM_BYTES + self.data.len()
     }
 
-    /// Returns the block's size as counted towards `BLOCK_BYTES`.
+    /// Returns the bytes that the block's changes count towards the block size limit.
     pub fn fill(&self) -> usize {
         let changes = (0..self.len()).map(|position| self.change(position));
         changes.map(|change| fill(change.length as usize, change.flags & EXTERNAL != 0)).sum()

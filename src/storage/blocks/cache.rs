@@ -27,9 +27,9 @@ pub(super) type IndexedBlock = (FullRevision, BlockLocation);
 /// An entry of the block index: the block's location, and its contents while it is cached.
 pub struct IndexEntry {
     pub(super) location: BlockLocation,
-    /// With `last_sub`, the last revision of a block in a file, which never changes. It is 0 until the block is first
-    /// cached. Two separate fields take less memory than a `FullRevision`, which matters because there are many entries
-    /// and one page of a range read touches hundreds.
+    /// The main part of the block's last revision; `last_sub` is the sub part. It is set only for a block in a file,
+    /// which never changes, and is 0 until the block is first cached. Two separate fields take less memory than a
+    /// `FullRevision`, which matters because there are many entries and one page of a range read touches hundreds.
     last_main: AtomicI64,
     last_sub: AtomicU32,
     cached: ArcSwapOption<Block>,
@@ -181,7 +181,7 @@ impl BlockCache {
     pub fn evict_unread(&self, index: &RwLock<BlockIndex>) -> bool {
         let mut next = self.age_cursor.lock();
         if *next == FullRevision::default() {
-            // A new pass starts. Misses from before it are too old to indicate frequent use.
+            // A new eviction pass starts. Cache misses from before it are too old to indicate frequent use.
             self.admission.clear();
         }
         let mut remaining = MAX_EVICTED;

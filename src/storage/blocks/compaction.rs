@@ -14,18 +14,18 @@ use crate::base::yielding;
 /// A compaction merges blocks below this size with adjacent blocks that it repacks.
 const SMALL_BLOCK_BYTES: usize = BLOCK_BYTES / 2;
 
-/// The result of one compaction slice, which the caller must write.
+/// The result of one slice (bounded step) of a compaction. The caller must write its changed blocks.
 pub struct CompactedSlice {
     pub changes: BlockChanges,
     /// Logical size of the dropped changes, to be subtracted from `Sizes::in_use`.
     pub dropped_bytes: u64,
-    /// The revision at which the next slice starts, or `None` if this slice was the last.
+    /// The revision at which the compaction's next slice (step) starts, or `None` if this slice was the last.
     pub next: Option<FullRevision>,
 }
 
 impl Blocks {
-    /// Computes one compaction slice for `Store::remove`, examining up to about `max_bytes`. The caller writes the
-    /// changed blocks.
+    /// Computes one slice (bounded step) of a compaction for `Store::remove`, examining up to about `max_bytes`. The
+    /// caller writes the changed blocks.
     ///
     /// # Errors
     /// `Damaged` and I/O errors.
@@ -46,7 +46,7 @@ impl Blocks {
             }
             if slice.examined >= removal.limit || slice.examined_bytes >= max_bytes {
                 next = Some(found.0.max(range.start));
-                // Prefetch the next slice's blocks while this slice is being written.
+                // Prefetch the blocks for the compaction's next step while the result of this step is being written.
                 let blocks = std::iter::successors(Some(found), |(first, _)| {
                     Some(self.next_to_compact(Bound::Excluded(*first), removal)?.0)
                 });
@@ -88,8 +88,8 @@ impl Blocks {
     }
 }
 
-/// The state of a compaction slice in progress. Adjacent blocks that lose changes, are small, or must move from a row
-/// to a file are repacked together.
+/// The state of one slice (bounded step) of a compaction. Adjacent blocks that lose changes, are small, or must move
+/// from a database row to a file are repacked together.
 #[derive(Default)]
 struct Slice {
     effort: Effort,

@@ -18,10 +18,11 @@ use crate::base::yielding;
 
 /// Updating a block's database row costs about as much as copying this many bytes.
 const ROW_COST_BYTES: u64 = 1 << 10;
-/// Maximum bytes truncated in one step. With the mount option `discard`, freeing 64 MiB stalls the disk for 30 ms.
+/// Maximum bytes by which a block file is truncated in one step. With the mount option `discard`, freeing 64 MiB stalls
+/// the disk for 30 ms.
 const MAX_TRUNCATE_BYTES: u64 = 16 << 20;
 
-/// A block or summary file that the cleaner is emptying.
+/// A block or summary file whose live data is being copied to another file, so that its space can be freed.
 pub struct Emptying {
     pub file: u32,
     /// The extents that were in use when emptying started, sorted by offset. Each has a revision by which its block can
@@ -44,12 +45,14 @@ impl Blocks {
         self.files.seal(file)
     }
 
-    /// Seals a file and collects its live extents. All batches must be durable. The call can be retried after `Full`.
+    /// Stops appends to a file and collects its extents that are still in use. All batches must be durable. The call
+    /// can be retried after `Full`.
     pub fn start_emptying(&self, file: u32) -> Result<Emptying, Error> {
         self.files.seal(file)?;
         let (mut live_extents, count) = (self.files.pairs_in(file), self.usage()[&file].extents);
         if count > 0 {
-            // Holding the read lock for the whole walk blocks nobody, because only this thread takes the write lock.
+            // Holding the read lock while walking the whole block index stalls nobody, because only this thread takes
+            // the write lock.
             for (first, indexed) in self.index.read().iter_from(Bound::Unbounded) {
                 live_extents.extend(
                     indexed
@@ -83,7 +86,7 @@ impl Blocks {
             }
             step
         });
-        // Prefetch the next step's extents while the store writes its batches.
+        // Prefetch the extents that the next call will copy, while the store writes its batches.
         self.read_ahead(next_step.iter().rev().map(|(extent, _)| BlockLocation::File(*extent, None)));
         let start = step.last().map_or(0, |(extent, _)| extent.start);
         let must_move = |extent: Extent| extent.file == emptying.file && extent.start >= start;
@@ -93,8 +96,8 @@ impl Blocks {
         let mut changes = BlockChanges::default();
         for (first, location) in blocks {
             match location {
-                // Only the summary moves. It is copied without verification, because startup falls back to the block if
-                // the summary is corrupt.
+                // Only the block's summary (its copy without values) moves. It is copied without verification, because
+                // startup falls back to the block if the summary is corrupt.
                 BlockLocation::File(block, Some(summary)) if must_move(summary) => {
                     changes.summaries.push((first, block, summaries.remove(&summary)));
                 }
@@ -122,8 +125,8 @@ impl Blocks {
         (found.1.extents().any(|used| used == extent) || self.files.has_pair(extent)).then_some(found)
     }
 
-    /// Adds a copy of a block to `changes`. Each of its large pairs that must move is loaded and becomes a separate
-    /// block.
+    /// Adds a copy of a block to `changes`. If the block has key-value pairs stored outside it that must move too, each
+    /// is loaded and becomes a separate block.
     fn copy_block(
         &self,
         found: IndexedBlock,

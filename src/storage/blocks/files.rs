@@ -31,12 +31,12 @@ use crate::base::descriptors;
 use crate::base::ids::FullRevision;
 use crate::base::system;
 
-/// Bounds for the size at which a block file is full, which is 1/`FILE_SIZE_DIVISOR` of the store. The cleaner can then
-/// choose among files of different ages. Summary files are smaller by the same factor.
+/// Bounds for the size at which a block file is full, which is 1/16 of the store's size. With that many files, space
+/// reclamation can choose among files of different ages. Summary files are 16 times smaller than block files.
 const MIN_FILE_BYTES: u64 = 16 << 20;
 const FILE_BYTES: u64 = 256 << 20;
 const FILE_SIZE_DIVISOR: u64 = 16;
-/// `read_many` merges reads across gaps of up to this size, into reads of about `MAX_JOINED_BYTES`.
+/// Reads of nearby block summaries are merged across gaps of up to this size, into reads of about 256 KiB.
 const MAX_GAP_BYTES: u64 = 4 << 10;
 const MAX_JOINED_BYTES: u32 = 256 << 10;
 /// Maximum bytes per read call, so that a corrupt length cannot cause a huge allocation.
@@ -86,7 +86,8 @@ pub(super) struct BlockFiles {
     pub(super) file_bytes: u64,
     /// This many of the newest block files stay open. All other files are opened for each use.
     max_open: usize,
-    /// Whether an earlier process found corruption. If so, startup verifies all values instead of trusting summaries.
+    /// Whether an earlier process found corruption. If so, startup verifies all values instead of reading only the
+    /// block summaries, which have no values.
     pub(super) has_corruption_marker: bool,
     open: RwLock<BTreeMap<u32, Arc<File>>>,
     ledger: Mutex<Ledger>,
@@ -326,7 +327,7 @@ impl BlockFiles {
         found.into_iter().collect()
     }
 
-    /// Marks extents as dead, so that the cleaner may reclaim them. Nothing on disk may still reference them.
+    /// Marks extents as dead, so that their space may be reclaimed. Nothing on disk may still reference them.
     pub fn free(&self, extents: &[Extent]) {
         let mut ledger = self.ledger.lock();
         for extent in extents {
@@ -346,7 +347,8 @@ impl BlockFiles {
         Ok(())
     }
 
-    /// Truncates a sealed file to `end`, or removes it if `end` is 0. Only dead bytes may follow `end`.
+    /// Truncates a file that no longer accepts appends to `end`, or removes it if `end` is 0. Only dead (unreferenced)
+    /// bytes may follow `end`.
     pub fn truncate(&self, number: u32, end: u64) -> Result<(), Error> {
         let (mut ledger, path) = (self.ledger.lock(), self.path(number));
         let usage = ledger.files.get_mut(&number).expect("the ledger has every file");

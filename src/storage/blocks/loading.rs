@@ -128,8 +128,8 @@ impl Blocks {
         combined
     }
 
-    /// Loads a block, bypassing the cache. Returns `None` if it no longer exists. `is_wanted` selects which block in a
-    /// row is trusted after a failed database write; see `BlockRows::read`.
+    /// Loads a block, bypassing the cache. Returns `None` if it no longer exists. After a failed database write, a
+    /// block stored in a row is returned at once only if `is_wanted` accepts it; see `BlockRows::read`.
     pub(super) fn load(
         &self,
         (first, location): IndexedBlock,

@@ -12,8 +12,9 @@ use super::{BlockIndex, Blocks, summary};
 /// Startup reads this many bytes of large key-value pairs in full, even if they have summaries. That takes
 /// milliseconds, and lets a small store with corrupt pairs be rejected or replaced before it serves.
 const VERIFIED_PAIR_BYTES: u64 = 4 << 20;
-/// Startup collects rows until they and their block summaries need this much memory, and then reads those summaries
-/// together. It does so because summaries that the cleaner has moved are no longer in row order.
+/// Startup collects the database rows of blocks until they and the blocks' summaries (copies without values) need this
+/// much memory, and then reads those summaries together. It does so because summaries that were moved to reclaim file
+/// space are no longer in row order.
 const GROUP_BYTES: usize = 4 << 20;
 /// Estimated memory overhead of each row collected at startup, in addition to its data.
 const GROUP_ROW_BYTES: usize = 200;
@@ -29,8 +30,8 @@ impl Blocks {
                 BlockLocation::Row => Block::decode_owned(first, bytes),
                 BlockLocation::File(block, summary) => {
                     extents.push(*block);
-                    // Summaries are not fsynced, so after a power failure this one may be garbage. Read the block in
-                    // that case.
+                    // Block summaries (copies without values) are not fsynced, so after a power failure this one may be
+                    // garbage. Read the block itself in that case.
                     match summary.and_then(|_| summary::decode(first, *block, bytes).ok()) {
                         Some(found) => {
                             if self.files.has_corruption_marker {
@@ -100,8 +101,8 @@ impl Blocks {
         visit_group(&mut group)
     }
 
-    /// Visits a change whose key-value pair is stored outside its block. Reads the whole pair until `budget` is used
-    /// up, and afterwards only its summary, if it has one.
+    /// Visits a change whose key-value pair is stored outside its block. Reads the whole pair until the bytes in
+    /// `budget` are used up, and afterwards only its summary (a copy without the value), if it has one.
     fn visit_large_pair(
         &self,
         entry: BlockEntry,
@@ -122,8 +123,8 @@ impl Blocks {
         Ok(())
     }
 
-    /// Removes the corruption marker that made this startup read all values. Call it only after the startup checks have
-    /// passed.
+    /// Removes the marker file that recorded earlier corruption and made this startup read all values. Call it only
+    /// after the startup checks have passed.
     pub fn clear_corruption_marker(&self) {
         self.files.clear_corruption_marker();
     }

@@ -22,7 +22,8 @@ use crate::wire::without_value;
 /// Maximum size of a pair's summary. A pair with a very long key gets none, because database rows must be small.
 const MAX_BYTES: usize = 2 << 10;
 
-/// Adds a summary row for each large key-value pair in `changes`. `pairs` is the result of `write_pairs`.
+/// Adds a database row with a summary (the pair without its value) for each large key-value pair in `changes`. `pairs`
+/// holds the file locations of those pairs, as returned by `write_pairs`.
 pub fn add_pair_summaries(changes: &[StoredChange], pairs: &[Extent], batch: &mut RowBatch) {
     let large = changes.iter().filter(|change| change.pair.len() > MAX_PAIR_BYTES);
     for (extent, StoredChange { at, pair, .. }) in pairs.iter().zip(large) {

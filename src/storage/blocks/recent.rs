@@ -16,7 +16,8 @@ use crate::base::ids::FullRevision;
 /// Number of recent blocks kept. Each kind of Kubernetes object is updated at its own interval, and so needs its own
 /// block.
 const MAX_BLOCKS: usize = 32;
-/// Larger blocks are not kept. They occur when the cleaner has moved a large key-value pair into a block.
+/// Larger blocks are not kept in the cache of recently read blocks. They occur when reclaiming file space has moved a
+/// large key-value pair into a block.
 const MAX_BLOCK_BYTES: usize = 64 << 10;
 
 /// The blocks last used by `read_once`, most recent first. Only blocks in files are kept, because they never change.

@@ -16,7 +16,8 @@ const EXTENT_BYTES: usize = 12;
 pub(super) enum BlockLocation {
     /// The block is stored in its database row.
     Row,
-    /// The block is stored in a block file. The second extent is that of its summary, if it has one.
+    /// The block is stored in a block file. The second extent is that of its summary (a copy without values), if it has
+    /// one.
     File(Extent, Option<Extent>),
 }
 

@@ -12,8 +12,8 @@ use super::rows::BlockLocation;
 use crate::base::ids::{FullRevision, Revision};
 
 impl Blocks {
-    /// If `fault` is corruption, creates the corruption marker and schedules a retry of the read in `check_reads`. Any
-    /// thread may call this method.
+    /// If `fault` is corruption, creates the marker file that makes the next startup verify all values, and schedules a
+    /// retry of the read in `check_reads`. Any thread may call this method.
     #[cold]
     pub(super) fn record_failed_read(&self, at: FullRevision, fault: &Error) {
         if matches!(fault, Error::Damaged { .. }) {
@@ -22,8 +22,8 @@ impl Blocks {
         }
     }
 
-    /// Retries a read that failed with corruption at least `SECOND_READ_DELAY` ago, and returns `Damaged` if it still
-    /// does.
+    /// Retries a read that failed with corruption at least three seconds ago, and returns `Damaged` if it fails that
+    /// way again.
     pub fn check_reads(&self) -> Result<(), Error> {
         let due = self.failed_read.lock().take_if(|(_, since)| since.elapsed() >= SECOND_READ_DELAY);
         let Some((at, _)) = due else { return Ok(()) };

@@ -1,6 +1,6 @@
-//! A marker file that records that a standby's data differs from the voters'. A restart may skip the comparison or find
-//! no voter, so without the marker it would put the diverged data back into service. The file is deleted together with
-//! the member's data.
+//! A marker file that records that the data of a standby (a permanent learner) differs from the voters'. A restart may
+//! not compare the data again or may find no voter, so without the marker it would put the diverged data back into
+//! service. The file is deleted together with the member's data.
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,7 @@ impl DivergedMark {
         Self { directory: DataDirPaths::of(root, None).member_dir }
     }
 
-    /// Returns the message for the operator if the marker file exists.
+    /// Returns a message for the operator if a marker file records that this member's data differs from the voters'.
     pub fn reason(&self) -> Option<String> {
         let path = self.directory.join(FILE);
         path.exists().then(|| {
@@ -28,7 +28,8 @@ impl DivergedMark {
         })
     }
 
-    /// Creates the marker file. `details` is written to it for the operator, and is never parsed.
+    /// Creates the file that marks this member's data as different from the voters'. `details` is written to it for the
+    /// operator, and is never parsed.
     pub fn set(&self, details: &str) -> Result<(), Error> {
         replace_file(&self.directory, &format!("{FILE}.new"), FILE, details)
             .map_err(|source| io_error(&self.directory.join(FILE), source))

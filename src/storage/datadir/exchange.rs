@@ -32,14 +32,15 @@ pub(crate) struct Exchange {
     /// The paths of `member/` and of the WAL directory, with symbolic links resolved.
     member: PathBuf,
     wal_dir: PathBuf,
-    /// The directory for the new files. After the exchange, it holds the old ones.
+    /// The directory in which a conversion writes the new files. After it is swapped with `member/`, it holds the old
+    /// ones.
     staging: PathBuf,
     from: ServerKind,
     locks: Vec<File>,
 }
 
 impl ServerKind {
-    /// Returns the server that can start on a data directory, or `None` if the directory holds no member.
+    /// Returns whether etcd or Decklog can start on a data directory, or `None` if the directory holds no member.
     ///
     /// # Errors
     /// `Io`.
@@ -64,7 +65,7 @@ impl ServerKind {
         }
     }
 
-    /// Returns whether a file in a WAL directory belongs to this server.
+    /// Returns whether a file in a WAL directory belongs to this kind of server, etcd or Decklog.
     fn owns_wal_file(self, name: &str) -> bool {
         let is_segment = name.ends_with(".wal");
         match self {
@@ -77,7 +78,8 @@ impl ServerKind {
 }
 
 impl Exchange {
-    /// Locks a data directory in order to replace the data of `from`. Changes nothing.
+    /// Locks a data directory in order to convert it from etcd's format to Decklog's or the reverse. `from` is the
+    /// server whose data it holds. Changes nothing.
     ///
     /// # Errors
     /// `Locked`, `Io`.
@@ -122,8 +124,8 @@ impl Exchange {
         Ok(())
     }
 
-    /// Checks that the directories can be exchanged, and that the disk has space for the new data and WAL. Changes
-    /// nothing.
+    /// Checks that the staging directory can be swapped with `member/`, and that the disk has space for the converted
+    /// data and WAL. Changes nothing.
     ///
     /// # Errors
     /// `Io`.
@@ -136,7 +138,7 @@ impl Exchange {
         }
         let parent = self.member.parent().unwrap_or(&self.root);
         let device = |dir: &Path| fs::metadata(dir).ok().map(|metadata| metadata.dev());
-        // The data of an interrupted attempt is deleted first, so its space counts as free.
+        // The data of an interrupted conversion is deleted first, so its space counts as free.
         let data_bytes =
             data_bytes.saturating_sub(if self.has_old_data() { 0 } else { bytes_in(&self.staging) });
         if self.has_external_wal() && device(&self.wal_dir) != device(parent) {
@@ -146,7 +148,8 @@ impl Exchange {
         check_space(parent, data_bytes + wal_bytes)
     }
 
-    /// Creates empty directories for the new files. The caller must have checked that the WAL belongs to this member.
+    /// Creates empty directories for the converted files. The caller must have checked that the WAL belongs to this
+    /// member.
     ///
     /// # Errors
     /// `Io`.
@@ -166,8 +169,8 @@ impl Exchange {
         self.discard()?;
         self.set_wal_aside(self.from.other())?;
         make_directory(&self.staging).map_err(|source| io_error(&self.staging, source))?;
-        // After a take-over by root, Decklog keeps running as root. Only the directory keeps etcd's owner, so that an
-        // export can give the files back to that user.
+        // After root has converted etcd's data, Decklog keeps running as root. Only the new `member/` directory keeps
+        // etcd's owner, so that an export back to etcd can give the files to that user again.
         if let Some(user) = ServiceUser::of(&self.member).filter(|_| self.from == ServerKind::Etcd) {
             user.chown_tree(&self.staging)?;
         }
@@ -186,7 +189,7 @@ impl Exchange {
         Ok(DataDirPaths { root: self.root.clone(), member_dir: self.staging.clone(), wal_dir })
     }
 
-    /// Deletes the new files of an attempt that has not reached the exchange.
+    /// Deletes the files written by a conversion that has not yet swapped them into `member/`.
     ///
     /// # Errors
     /// `Io`.
@@ -217,8 +220,8 @@ impl Exchange {
         exchanged.map_err(|source| io_error(&self.member, source))
     }
 
-    /// Moves the old files to their final location after the exchange, and returns the directories that hold them. Does
-    /// nothing if they were already moved.
+    /// Once the converted files have been swapped into `member/`, moves the previous server's files to their final
+    /// location, and returns the directories that hold them. Does nothing if they were already moved.
     ///
     /// # Errors
     /// `Io`.

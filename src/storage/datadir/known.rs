@@ -23,10 +23,10 @@ const FILE_NEW: &str = "members.json.new";
 #[derive(Debug)]
 pub struct KnownMembers {
     root: PathBuf,
-    /// The contents of the file. Readers never wait for the disk.
+    /// The contents of `members.json`, cached so that readers never wait for the disk.
     remembered: ArcSwap<Remembered>,
-    /// Held while the file is written. Peers connect at any time, and an older version of the file must not replace a
-    /// newer one.
+    /// Held while `members.json` is written. Peers connect at any time, and an older version of the file must not
+    /// replace a newer one.
     writing: Mutex<()>,
 }
 
@@ -68,23 +68,25 @@ impl KnownMembers {
         self.change(|remembered| remembered.members = Some(members))
     }
 
-    /// Returns the members whose incarnation is known, which proves that they have started.
+    /// Returns the members whose incarnation (data directory ID) is known, which proves that they have started.
     pub fn begun(&self) -> Vec<MemberId> {
         self.remembered.load().incarnations.keys().copied().collect()
     }
 
-    /// Returns the ID and the incarnation of each member that has been in contact with this one.
+    /// Returns the member ID and the incarnation (data directory ID) of each member that has been in contact with this
+    /// one.
     pub(crate) fn incarnations(&self) -> Vec<(u64, u64)> {
         self.remembered.load().incarnations.iter().map(|(id, incarnation)| (id.0, incarnation.0)).collect()
     }
 
-    /// Returns whether `incarnation` is the one stored for `member`, or `None` if that member has never made contact.
+    /// Returns whether `incarnation` is the data directory ID stored for `member`, or `None` if that member has never
+    /// made contact.
     pub fn is_same(&self, member: MemberId, incarnation: Incarnation) -> Option<bool> {
         self.remembered.load().incarnations.get(&member).map(|known| *known == incarnation)
     }
 
-    /// Returns whether `incarnation` is the one stored for `member`. At the first contact, stores it durably and
-    /// returns `true`.
+    /// Returns whether `incarnation` is the data directory ID stored for `member`. At the first contact, stores it
+    /// durably and returns `true`.
     ///
     /// # Errors
     /// `Io`. The caller must then ignore the member's messages.
@@ -95,7 +97,7 @@ impl KnownMembers {
         Ok(self.is_same(member, incarnation) == Some(true))
     }
 
-    /// Replaces the stored incarnation of a member.
+    /// Replaces the stored incarnation (data directory ID) of a member.
     pub(crate) fn replace_incarnation(
         &self,
         member: MemberId,
@@ -191,7 +193,7 @@ mod tests {
         let known = Arc::new(KnownMembers::of(dir.path()).expect("nothing is there"));
         known.meet(MemberId(7), Incarnation(1)).expect("noted");
         known.set_members(vec![member(7)]).expect("noted");
-        // Hold the lock that a write of the file would hold.
+        // Simulate a slow write of `members.json` by holding its lock. Readers must not block on it.
         let writing = known.writing.lock();
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         let reader = known.clone();

@@ -42,7 +42,7 @@ pub(super) const ETCD_DATABASE: &str = "db";
 const PLACEHOLDER: &str = "This directory holds data of Decklog. This file only keeps etcd out. It is NOT a backup: use \
                     etcdctl snapshot save FILE.\nTo move to etcd, run: decklog export DATA-DIR";
 const _: () = assert!(PLACEHOLDER.len() == 166, "a damaged note of any release is recognized by its length");
-/// The start of the placeholder text, which is the same in every release.
+/// The start of the text that Decklog writes in place of etcd's database file. It is the same in every release.
 const PLACEHOLDER_PREFIX: &[u8] = b"This directory holds data of Decklog.";
 
 /// The paths of a member's files.
@@ -252,7 +252,8 @@ pub(super) fn holds_etcd_data(member: &Path) -> Result<bool, Error> {
     {
         return Err(io_error(&database, source));
     }
-    // A damaged placeholder still has either its length or its prefix. No etcd database is that short.
+    // Decklog writes a placeholder text in place of etcd's database. Even if damaged, it still has either its length or
+    // its prefix. No etcd database is that short.
     let has_placeholder_size =
         fs::metadata(&database).is_ok_and(|metadata| metadata.len() == PLACEHOLDER.len() as u64 + 1);
     Ok(!(PLACEHOLDER_PREFIX.starts_with(&start) || has_placeholder_size)

@@ -36,16 +36,16 @@ impl DataDir {
         Ok(Some(aside))
     }
 
-    /// Deletes `store.lost-N` directories, oldest first, until at most `KEPT_STORES` remain and the member has `bytes`
-    /// of space.
+    /// Deletes the damaged stores that repairs have kept in `store.lost-N` directories, oldest first, until at most two
+    /// remain and the member has `bytes` of space.
     ///
     /// # Errors
     /// `Io`.
     pub(crate) fn delete_lost_stores(&self, bytes: u64) -> Result<(), Error> {
         let stores = self.lost_stores();
         for (deleted, (_, path)) in stores.iter().enumerate() {
-            // `space_for_member` counts everything inside the store as available, so it does not apply to a directory
-            // there.
+            // `space_for_member` counts everything inside the store directory as available. For a damaged store that
+            // was moved aside within that directory, use the actual free space instead.
             let space =
                 if path.starts_with(self.store()) { free_bytes(path) } else { space_for_member(self.root()) };
             let has_space = space.is_none_or(|space| space >= bytes);

@@ -22,7 +22,7 @@ const USUAL_DIRS: [&str; 7] = [
     "/etcd-data",
     "/data",
 ];
-/// A directory with one of these words in its name is searched one level deeper.
+/// In the search for existing data, a directory with one of these words in its name is searched one level deeper.
 const KEYWORDS: [&str; 6] = ["etcd", "decklog", "data", "backup", "snap", "restore"];
 /// Top-level directories that are skipped, because they hold no data or are automounted on access.
 const SYSTEM_DIRS: [&str; 10] = ["boot", "dev", "efi", "home", "misc", "net", "proc", "run", "sys", "usr"];
@@ -38,7 +38,8 @@ const BBOLT_MAGIC: (u64, u32) = (16, 0xED0C_DAED);
 /// The size of the digest that follows the whole pages of an etcd snapshot file.
 const DIGEST_BYTES: u64 = 32;
 
-/// Existing data that the search found, and that the new cluster does not use.
+/// Existing data, such as a member or a backup, that was found on this host and that a newly bootstrapped cluster does
+/// not use.
 pub(crate) struct NearbyData {
     what: &'static str,
     path: PathBuf,
@@ -60,8 +61,9 @@ struct Search<'a> {
     found: Vec<NearbyData>,
 }
 
-/// Searches in and around the directories of the new member `local`, the working directory and `USUAL_DIRS`. Returns
-/// the nearest data first. Skips `backup`, the member's own backup directory, because the caller checks it.
+/// Searches for existing data in and around the directories of the new member `local`, the working directory and
+/// commonly used data directories. Returns the nearest data first. Skips `backup`, the member's own backup directory,
+/// because the caller checks it.
 pub(crate) fn find_nearby(
     paths: &DataDirPaths,
     local: &MemberIdentity,

@@ -12,7 +12,8 @@ use super::{DataDirPaths, Error, io_error};
 use crate::storage::access::LOST_AND_FOUND;
 use crate::storage::disk::{fsync_dir, private_file};
 
-/// The name of the marker file in `member/`. The file contains the path of the WAL, which may be outside `member/`.
+/// The name of the file in `member/` that marks an unfinished restore. It contains the path of the WAL, which may be
+/// outside `member/`.
 const MARK: &str = "restoring";
 
 /// A restore in progress. Its lock keeps a second restore out.
@@ -24,7 +25,8 @@ pub(crate) struct RestoreMark {
 }
 
 impl RestoreMark {
-    /// Creates the directories and the marker file. Removes the data of an earlier, unfinished restore.
+    /// Creates the directories for a restore, and the file that marks it as unfinished. Removes the data of an earlier,
+    /// unfinished restore.
     ///
     /// # Errors
     /// `Locked`, `Io`.

@@ -1,5 +1,6 @@
-//! A marker file that records that a standby has seen writes to etcd's v2 API, which its backup does not include. The
-//! standby does not store v2 data and cannot tell when it is gone, so an operator must delete the file.
+//! A marker file that records that a standby (a permanent learner) has seen writes to etcd's v2 API, which its backup
+//! does not include. The standby does not store v2 data and cannot tell when it is gone, so an operator must delete the
+//! file.
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +18,7 @@ impl V2DataMark {
         Self { directory: DataDirPaths::of(root, None).member_dir }
     }
 
-    /// Returns the message for the operator if the marker file exists.
+    /// Returns a message for the operator if a marker file records that this member has seen writes to etcd's v2 API.
     pub fn reason(&self) -> Option<String> {
         let path = self.directory.join(FILE);
         path.exists().then(|| {
@@ -29,7 +30,8 @@ impl V2DataMark {
         })
     }
 
-    /// Creates the marker file. A failure is only logged, because it must not stop the backup of the v3 data.
+    /// Creates the file that records that writes to etcd's v2 API were seen. A failure is only logged, because it must
+    /// not stop the backup of the v3 data.
     pub fn set(&self) {
         if !self.directory.join(FILE).exists()
             && let Err(error) = replace_file(&self.directory, &format!("{FILE}.new"), FILE, "")

@@ -1,6 +1,6 @@
 //! A second record of a member's last vote, outside the WAL. A WAL that has lost its end, or was replaced by an older
 //! copy, may look intact, and the member could then vote twice in one term. This file reveals the missing vote. It is
-//! created at startup in auto mode.
+//! created at startup with `--initial-cluster-state=auto`.
 
 use std::fs;
 use std::path::{Path, PathBuf};

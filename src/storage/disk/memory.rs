@@ -333,7 +333,7 @@ mod tests {
         names.iter().map(|name| format!("{name}: {}", contents(name).expect("text"))).collect()
     }
 
-    /// Without a directory sync, a crash can restore all three files.
+    /// Two files are renamed over a third. Until the directory is synced, a crash can restore all three.
     #[test]
     fn a_lost_rename_restores_the_replaced_file() {
         let disk = disk_with(["first", "second", "third"]);

@@ -20,9 +20,10 @@ use super::manifest::{database_path, number_of, write_manifest};
 use super::resident;
 use super::scratch::{copy_main_file, copy_small_files};
 
-/// The empty file that identifies a database as a candidate. Its extension excludes it from further copies.
+/// The empty file that identifies a database as a candidate: a copy that startup has opened but not yet made live. The
+/// file's extension excludes it from further copies.
 const CANDIDATE_MARKER: &str = "candidate.generating";
-/// Disk space that must remain free after creating a candidate, for sled's recovery and one WAL segment.
+/// Disk space that must remain free after startup has copied the database, for sled's recovery and one WAL segment.
 const SPARE_BYTES: u64 = 32 << 20;
 
 /// The copy of the live database that startup opens. Dropping it removes its files, unless it was made live.
@@ -59,7 +60,7 @@ impl Candidate {
         Ok((candidate, opened))
     }
 
-    /// Removes the candidate's marker file, and points `CURRENT` to the candidate.
+    /// Makes this copy the live database: removes the file that marks it as a candidate, and points `CURRENT` to it.
     ///
     /// # Errors
     /// See `write_manifest`.
@@ -89,8 +90,8 @@ pub(super) fn attribute_to_original(original: &Path, error: Error) -> Error {
     }
 }
 
-/// Creates the candidate's directory and marker, with the same file attributes as `Database::create_unsynced`. Returns
-/// sled's empty main file, `db`.
+/// Creates the directory for startup's copy of the database, and the file that marks it as a candidate, with the same
+/// file attributes as `Database::create_unsynced`. Returns sled's empty main file, `db`.
 fn create_files(path: &Path) -> io::Result<fs::File> {
     make_directory(path)?;
     private_file().open(path.join(CANDIDATE_MARKER))?;

@@ -83,7 +83,8 @@ impl Database {
     pub fn open(path: &Path, cache_bytes: u64) -> Result<Self, Error> {
         make_directory(path).map_err(|source| io_error(path, source))?;
         enable_sync_writes(path);
-        // Make the file synchronous before sled cleans it up while opening. A copied file lacks this attribute.
+        // Make sled's main file synchronous (`chattr +S`) before sled cleans it up while opening. A copied file lacks
+        // this attribute.
         let file = path.join("db");
         if file.exists() {
             enable_sync_writes(&file);
@@ -386,8 +387,8 @@ impl LiveDatabase {
         self.slot.try_read().is_none()
     }
 
-    /// Write-locks `slot` once no reader uses the database. Meanwhile, it wakes readers that are blocked on a write
-    /// that sled will never finish.
+    /// Write-locks the slot that holds the open database, once no reader uses it. Meanwhile, it wakes readers that are
+    /// blocked on a write that sled will never finish.
     fn lock_slot(&self) -> RwLockWriteGuard<'_, Option<Database>> {
         loop {
             if let Some(slot) = self.slot.try_write_for(CHECK_INTERVAL) {
@@ -400,7 +401,7 @@ impl LiveDatabase {
     }
 }
 
-/// Retries a sled call for up to `SECOND_READ_DELAY` while it fails with a read error from the device.
+/// Retries a sled call for up to three seconds while it fails with a read error from the device.
 pub(super) fn retry_failed_read<T>(db: &sled::Db, call: impl Fn() -> sled::Result<T>) -> sled::Result<T> {
     let mut first_failure = None;
     loop {

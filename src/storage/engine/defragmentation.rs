@@ -111,8 +111,8 @@ impl Engine {
         // Flush after each step, because sled reuses overwritten space only after a flush. With a single flush at the
         // end, the copy was measured at 2.6 times the size of its rows.
         copy.db.write(|db| {
-            // Nothing relies on the copy yet, so individual inserts are enough. A batch would make sled wake its seven
-            // threads twice.
+            // Nothing relies on the defragmented copy yet, so individual inserts are enough. A batch would make sled
+            // wake its seven threads twice.
             for (index, (key, value)) in rows.iter().enumerate() {
                 if index % ROWS_PER_YIELD == 0 {
                     yielding::yield_cpu();

@@ -16,22 +16,23 @@ use super::Engine;
 use super::database::SEGMENT_BYTES;
 use crate::base::system;
 
-/// Full size of the ballast (the reserve file): 20 MiB for store batches, 20 MiB for compaction and the cleaner, and 8
-/// MiB to open the database.
+/// Full size of the ballast (the reserve file): 20 MiB for store batches, 20 MiB for compaction and for reclaiming
+/// block file space, and 8 MiB to open the database.
 const BALLAST_BYTES: u64 = 48 << 20;
-/// If the ballast is smaller than this and cannot grow, writes that would only fill the disk further are rejected.
+/// If the ballast (the reserve file) is smaller than this and cannot grow, writes that would only fill the disk further
+/// are rejected.
 const LOW_BYTES: u64 = 36 << 20;
-/// Ballast reserved for opening the database, when sled completes its last segment (4 MiB) and writes its page table to
-/// a new file.
+/// Space in the ballast (the reserve file) for opening the database, when sled completes its last segment (4 MiB) and
+/// writes its page table to a new file.
 pub(super) const OPENING_BYTES: u64 = 8 << 20;
 /// Space in the ballast (the reserve file) that store batches must leave for compaction. If they could use it up,
 /// nothing could free space again.
 const COMPACTION_BYTES: u64 = 20 << 20;
-/// The part of `COMPACTION_BYTES` that a compaction leaves to the cleaner: enough for one step and two more sled
-/// segments.
+/// The part of the disk space reserved for compaction that is left to the cleaner, which reclaims block file space. It
+/// is enough for one cleaner step and two more sled segments.
 const CLEANER_BYTES: u64 = 12 << 20;
 /// Below this much free space, the disk is nearly full: store batches and compaction steps must be small enough to fit
-/// into the ballast.
+/// into the ballast (the reserve file).
 pub(super) const NEARLY_FULL_BYTES: u64 = 256 << 20;
 /// Maximum growth of sled's file per byte written. The highest measured value is 3.2
 /// (`tests::the_file_of_sled_stays_in_its_allocated_space`).
@@ -45,15 +46,15 @@ pub enum BallastShare {
     /// Store batches that were accepted before the disk was found full, and store batches that free space.
     StoreBatch,
     Compaction,
-    /// The new database of a defragmentation. It may not use the reserve for opening: removing the copy would return
-    /// that space, but other processes might take it first.
+    /// The new database of a defragmentation. It may not use the disk space reserved for opening the database: removing
+    /// the copy would return that space, but other processes might take it first.
     Copy,
-    /// Opening the live database. Everything else depends on it, so it may use the entire ballast.
+    /// Opening the live database. Everything else depends on it, so it may use the entire ballast (the reserve file).
     Opening,
 }
 
 impl BallastShare {
-    /// Returns the bytes of ballast that this kind of work must leave for more important work.
+    /// Returns the bytes of the ballast (the reserve file) that this kind of work must leave for more important work.
     fn reserved_for_others(self) -> u64 {
         match self {
             Self::StoreBatch => OPENING_BYTES + COMPACTION_BYTES,
@@ -81,7 +82,7 @@ impl Ballast {
         fs::metadata(&self.path).map_or(0, |metadata| metadata.len())
     }
 
-    /// Grows the ballast back to its full size if there is enough disk space.
+    /// Grows the ballast (the reserve file) back to its full size if there is enough disk space.
     ///
     /// # Errors
     /// `Full` if the ballast was below `LOW_BYTES` and cannot grow. I/O errors.
@@ -97,7 +98,8 @@ impl Ballast {
         }
     }
 
-    /// Shrinks the ballast by up to `bytes`, as far as `share` allows. Returns the number of bytes released.
+    /// Shrinks the ballast (the reserve file) by up to `bytes`, as far as the kind of work in `share` may use it.
+    /// Returns the number of bytes released.
     ///
     /// # Errors
     /// I/O errors.
@@ -110,7 +112,7 @@ impl Ballast {
         Ok(released)
     }
 
-    /// Checks that enough ballast is left to reopen the database if the next write fails.
+    /// Checks that enough of the ballast (the reserve file) is left to reopen the database if the next write fails.
     ///
     /// # Errors
     /// `Full` if too little is left.
@@ -121,9 +123,9 @@ impl Ballast {
         Ok(())
     }
 
-    /// Ensures that a ballast file that this process did not write really reserves its space. On btrfs, the file may be
-    /// a single extent or share its space with a copy, so truncating it might free nothing. There, it is emptied for
-    /// the caller to refill, if there is enough space for that.
+    /// Ensures that a ballast (reserve) file that this process did not write really occupies its space. On btrfs, the
+    /// file may be a single extent or share its space with a copy, so truncating it might free nothing. There, it is
+    /// emptied for the caller to refill, if there is enough space for that.
     fn ensure_allocated(&self) -> io::Result<()> {
         let file = private_file().open(&self.path)?;
         if system::is_on_btrfs(&file) && check_available(&self.path, 2 * BALLAST_BYTES).is_ok() {
@@ -150,12 +152,13 @@ impl Ballast {
 }
 
 impl Engine {
-    /// Returns how much free space and ballast can be used up before the cleaner has too little space to work.
+    /// Returns how much free disk space and ballast (the reserve file) can be used up before too little is left to
+    /// reclaim block file space, which requires copying.
     pub fn spare_bytes(&self) -> u64 {
         let stats = rustix::fs::statvfs(&self.directory).ok().filter(|stats| stats.f_blocks > 0);
         let mut free = stats.map_or(u64::MAX, |stats| stats.f_bavail.saturating_mul(stats.f_frsize));
-        // Under a per-user disk quota, the file system reports free space that this process cannot use. A failed refill
-        // reveals that.
+        // Under a per-user disk quota, the file system reports free space that this process cannot use. A failure to
+        // refill the ballast (the reserve file) reveals that.
         if free > BALLAST_BYTES && self.ballast.size() < LOW_BYTES && self.ballast.refill().is_err() {
             free = 0;
         }
@@ -182,7 +185,8 @@ fn occupy(file: &fs::File, from: u64, end: u64) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Runs `attempt`. Whenever it fails with `Full`, releases more ballast and retries, until `share` allows no more.
+/// Runs `attempt`. Whenever it fails with `Full`, shrinks the ballast (the reserve file) and retries, until the kind of
+/// work in `share` may use no more of it.
 pub(super) fn with_ballast<T>(
     ballast: &Ballast,
     share: BallastShare,

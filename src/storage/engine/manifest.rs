@@ -93,8 +93,8 @@ pub(super) fn write_manifest(directory: &Path, number: u64) -> Result<(), Error>
     written.map_err(|source| io_error(&path, source))
 }
 
-/// Removes everything that the live database `number` makes obsolete: unfinished copies, replaced databases, and block
-/// files of earlier generations. A staged database has a later generation and is kept.
+/// Removes everything that the live database `number` makes obsolete: unfinished copies, replaced databases, and the
+/// block files of stores that a snapshot has replaced. A staged database, which holds a newer snapshot, is kept.
 pub(super) fn remove_obsolete(directory: &Path, number: u64) -> Result<(), Error> {
     // The process that replaced `CURRENT` may have been killed before the change was durable. Without this fsync, a
     // power failure could bring back a `CURRENT` that points to a removed database.

@@ -121,8 +121,9 @@ impl Engine {
         visited.map(|()| true)
     }
 
-    /// Switches from the copy that startup opened to a writable live database. A candidate becomes the live database; a
-    /// scratch copy is replaced by opening the original. Must succeed before the first write.
+    /// Switches from the copy that startup opened to a writable live database. A copy next to the original (a
+    /// candidate) becomes the live database; a temporary (scratch) copy is replaced by opening the original. Must
+    /// succeed before the first write.
     ///
     /// # Errors
     /// `Full`, after which readers keep using the copy and the call can be retried. `Damaged` and I/O errors.
@@ -150,8 +151,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Marks the engine as live, and checks that the applied entry's row exists. `original` is the database that
-    /// `CURRENT` points to, for error messages.
+    /// Marks the engine as live, and checks that the row with the last applied raft entry exists. `original` is the
+    /// database that `CURRENT` points to, for error messages.
     fn into_live(self, original: &Path) -> Result<Self, Error> {
         self.mark_live();
         if self.get(AppliedRow::KEY).map_err(|error| attribute_to_original(original, error))?.is_none() {
@@ -195,7 +196,8 @@ fn open_in_place(
     cache_bytes: u64,
 ) -> Result<(LiveDatabase, RowChecksum), Error> {
     let path = database_path(directory, number);
-    // Check before removing anything: if `CURRENT` is outdated, another database holds the only copy of the data.
+    // Check that the database named in `CURRENT` exists before removing any other: if `CURRENT` is outdated, another
+    // database holds the only copy of the data.
     check_present(&path)?;
     // Unfinished databases are removed first, because the live one may need their disk space.
     remove_obsolete(directory, number)?;

@@ -10,8 +10,8 @@ use super::database::{Database, retry_while_locked};
 
 /// A cache size at which sled never evicts a page.
 pub(super) const UNLIMITED: u64 = u64::MAX;
-/// All rows stay in memory if they need at most this multiple of the limited cache size. For a server, that is an
-/// eighth of the memory limit.
+/// All database rows stay in memory if they need at most this multiple of sled's configured cache size. For a server,
+/// that is an eighth of the memory limit.
 const CACHE_MULTIPLE: u64 = 8;
 /// Memory overhead of a row in sled's pages, in addition to its key and value.
 const ROW_OVERHEAD_BYTES: u64 = 128;

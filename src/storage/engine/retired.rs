@@ -73,9 +73,9 @@ impl RetiredDatabase {
             && self.bytes > 0
     }
 
-    /// Closes the database if no reader uses it or the wait has timed out, and returns whether it is released. Waiting
-    /// keeps the last reader from closing it: sled then fsyncs the file and frees hundreds of MiB, which would stall
-    /// that reader or `apply`.
+    /// Closes the replaced database if no reader uses it or the wait for its readers has timed out, and returns whether
+    /// it is released. Waiting keeps the last reader from closing it: sled then fsyncs the file and frees hundreds of
+    /// MiB, which would stall that reader or the writing of a batch.
     fn close(&mut self) -> bool {
         let Some(live) = &self.live else {
             return true;

@@ -16,7 +16,8 @@ use super::super::disk::{io_error, private_file};
 use super::super::row_batch::RowBatch;
 use super::database::{retry_failed_read, sled_error};
 
-/// The key of the checksum's row. It shares a sled page with the applied entry, which every batch writes anyway.
+/// The key of the row that holds the checksum over all other rows. It shares a sled page with the row of the last
+/// applied raft entry, which every batch writes anyway.
 pub(super) const KEY: &[u8] = b"as";
 pub(super) const CHECKSUM_MARKER: &str = "rows-are-summed.generating";
 

@@ -23,7 +23,8 @@ pub(super) fn generation(number: u64) -> u64 {
 }
 
 impl Engine {
-    /// Creates an empty staged database, after removing any earlier staged one.
+    /// Creates an empty staged database, into which a received snapshot can be written. Any earlier staged one is
+    /// removed first.
     pub fn create_staged(directory: &Path, cache_bytes: u64) -> Result<Self, Error> {
         let current = live_number(directory)?;
         remove_staged(directory, current)?;
@@ -36,7 +37,7 @@ impl Engine {
         Ok(Self::from_parts(directory, live, checksum, cache_bytes))
     }
 
-    /// Opens the staged database, if there is one.
+    /// Opens the staged database (a received snapshot that has not replaced the live database yet), if there is one.
     pub fn open_staged(directory: &Path, cache_bytes: u64) -> Result<Option<Self>, Error> {
         let current = live_number(directory)?;
         let Some(number) = staged_numbers(directory, current)?.pop() else {
@@ -46,7 +47,7 @@ impl Engine {
         Ok(Some(Self::from_parts(directory, LiveDatabase::new(database, number), checksum, cache_bytes)))
     }
 
-    /// Removes the staged database of a directory, if there is one.
+    /// Removes the staged database (a received snapshot that is not live yet) of a directory, if there is one.
     pub fn remove_staged(directory: &Path) -> Result<(), Error> {
         remove_staged(directory, live_number(directory)?)
     }
@@ -80,8 +81,9 @@ fn live_number(directory: &Path) -> Result<u64, Error> {
     read_manifest(directory)?.ok_or_else(|| damaged(directory, "it has no live database".to_owned()))
 }
 
-/// Returns the numbers of the staged databases in ascending order. A database is staged if its generation is later than
-/// that of the live database, `current`.
+/// Returns the numbers of the staged databases (received snapshots that are not live yet) in ascending order. Each
+/// snapshot starts a new range of numbers, called a generation, so these are the databases whose generation is later
+/// than that of the live database, `current`.
 fn staged_numbers(directory: &Path, current: u64) -> Result<Vec<u64>, Error> {
     let mut numbers = Vec::new();
     for entry in fs::read_dir(directory).map_err(|source| io_error(directory, source))? {

@@ -15,7 +15,8 @@ use crate::base::ids::FullRevision;
 
 /// The cleaner does not run unless there are more dead (unreferenced) bytes than this.
 const MIN_DEAD_BYTES: u64 = 512 << 10;
-/// The spare disk space that a store needs to refill its ballast and accept writes again, including one WAL segment.
+/// The free disk space that a store needs to refill its ballast (the reserve file) and accept writes again, including
+/// one WAL segment.
 const WRITABLE_BYTES: u64 = 80 << 20;
 /// Bytes that a cleaner step copies on a nearly full disk, where the copy must fit into the ballast (the reserve file).
 const NEARLY_FULL_STEP_BYTES: u64 = 1 << 20;
@@ -25,17 +26,18 @@ const NEARLY_FULL_STEP_BYTES: u64 = 1 << 20;
 pub(super) enum Goal {
     /// Reclaim space only when the cleaner is about to run out of the free space that it needs for copying.
     WorkingSpace,
-    /// Keep the files within 1.5 times the logical size plus `slack` bytes, and the dead bytes within the spare disk
-    /// space. A compaction waits until this goal is met.
+    /// Keep the block files within 1.5 times the store's logical size plus `slack` bytes, and their dead (unreferenced)
+    /// bytes below the usable free disk space. A compaction waits until this goal is met.
     Limit { slack: u64 },
-    /// Stay slightly below the bounds of `Limit`, so that the next compaction need not wait.
+    /// Keep the block files slightly below the size limit that a compaction waits for (`Limit`), so that the next
+    /// compaction need not wait.
     Margin,
 }
 
 impl Goal {
-    /// Returns the goal that must be met before the compaction slice `removal` runs. It allows slack until the
-    /// compaction's end, because a small store would otherwise copy the rest of the file that the compaction is working
-    /// through.
+    /// Returns how much space the cleaner must reclaim before the compaction step `removal` runs. The size limit has
+    /// some slack until the compaction's end, because a small store would otherwise copy the rest of the file that the
+    /// compaction is working through.
     pub fn for_removal(removal: &Removal<'_>) -> Self {
         if removal.effort == Effort::Minimal {
             return Self::WorkingSpace;
@@ -69,7 +71,7 @@ impl DiskStore {
         let with_dead_bytes = || usage.keys().copied().filter(|file| usage[file].dead_bytes() > 0).collect();
         let files = writer.cleaner.to_defragment.get_or_insert_with(with_dead_bytes);
         files.retain(|file| usage.contains_key(file));
-        // Seal all these files first, so that no live data is copied into a file that must be emptied later.
+        // Stop appends to all files that will be emptied, so that no live data is copied into one of them.
         for file in files.iter() {
             self.engine.with_ballast(BallastShare::Compaction, || self.blocks.seal(*file))?;
         }
@@ -156,7 +158,8 @@ impl DiskStore {
         Ok(())
     }
 
-    /// Verifies about as many bytes of values as a cleaner step would copy, and advances `Cleaner::unverified`.
+    /// Verifies the next values that have not been read since startup, about as many bytes as a cleaner step would
+    /// copy. The cleaner frees nothing until all values are verified.
     pub(super) fn verify_for_cleaner(&self, writer: &mut StoreWriter) -> Result<(), Error> {
         for _ in 0..slice_bytes() >> 20 {
             let Some(from) = writer.cleaner.unverified else { break };
@@ -166,9 +169,9 @@ impl DiskStore {
     }
 }
 
-/// Checks whether the files' total size exceeds `limit`. With long keys, the live blocks and summaries alone come close
-/// to that limit. The files may therefore always be 25% larger than their live data, or the cleaner would copy much and
-/// free little.
+/// Checks whether the block and summary files together exceed `limit`. With long keys, the live blocks and summaries
+/// alone come close to that limit. The files may therefore always be 25% larger than their live data, or the cleaner
+/// would copy much and free little.
 fn exceeds(files: &BTreeMap<u32, FileUsage>, size: fn(&FileUsage) -> u64, limit: u64) -> bool {
     let used: u64 = files.values().map(|usage| usage.used_bytes).sum();
     files.values().map(size).sum::<u64>() > limit.max(used + used / 4)

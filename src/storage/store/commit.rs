@@ -38,7 +38,7 @@ impl StoreWriter {
     }
 }
 
-/// The applied entry and the open block, as of just before or after a batch.
+/// The last applied raft entry and the open (newest, unfinished) block, as of just before or after a batch.
 #[derive(Clone)]
 pub(super) struct WriteState {
     pub applied: AppliedRow,
@@ -91,8 +91,8 @@ impl DiskStore {
         }
         drop(index);
         if self.engine.is_staged() {
-            // A staged store needs no rollback state: nothing relies on it until it is complete, and it is discarded
-            // after an error.
+            // A staged store (one that is being populated from a snapshot) needs no rollback state: nothing relies on
+            // it until it is complete, and it is discarded after an error.
             return written.map(|()| self.blocks.free_old(&batch.blocks));
         }
         writer.unflushed = Some(batch);
@@ -109,7 +109,8 @@ impl DiskStore {
         Err(fault)
     }
 
-    /// Writes closed blocks to files and fsyncs them. For a staged store, it only starts their writeback.
+    /// Writes closed blocks to files and fsyncs them. For a staged store (one that is still being populated), it only
+    /// starts their writeback.
     ///
     /// # Errors
     /// `Full`, in which case none of the blocks is kept. I/O errors.
@@ -138,9 +139,9 @@ impl DiskStore {
         Ok(())
     }
 
-    /// Finishes the cleanup that opening deferred, and reopens the database if a write has failed. Must be called
-    /// before anything is written. The cleanup is deferred because a rejected startup must not modify anything, and the
-    /// first write shows that the startup checks have passed.
+    /// Finishes the cleanup that was deferred when the store was opened, such as removing a stale snapshot, and reopens
+    /// the database if a write has failed. Must be called before anything is written. The cleanup is deferred because a
+    /// rejected startup must not modify anything, and the first write shows that the startup checks have passed.
     ///
     /// # Errors
     /// See `reopen_if_failed`.

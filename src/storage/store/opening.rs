@@ -66,7 +66,8 @@ impl DiskStore {
         Self::live_or_staged(directory, live, options, begins_after, visit)
     }
 
-    /// Removes a staged store left by an earlier process. Only the first call has an effect.
+    /// Removes a staged store (a received snapshot that never became live) left by an earlier process. Only the first
+    /// call has an effect.
     pub(super) fn remove_stale_snapshot(&self, writer: &mut StoreWriter) -> Result<(), Error> {
         if std::mem::take(&mut writer.may_have_stale_snapshot) {
             Engine::remove_staged(&self.directory)?;

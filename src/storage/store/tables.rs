@@ -62,7 +62,7 @@ impl DiskStore {
         Ok(found)
     }
 
-    /// Returns the net bytes that a store batch's table writes add to `Sizes::in_use`.
+    /// Returns the net bytes that a store batch's table writes add to the store's logical size (`dbSizeInUse`).
     pub(super) fn table_growth(&self, batch: &StoreBatch) -> Result<i64, Error> {
         let mut growth = 0;
         // Only the last write to each key counts. Its size is compared with that of the value before the batch.

@@ -18,9 +18,10 @@ use crate::storage::disk::Disk;
 
 /// The `first_index` of a segment without entries.
 pub(super) const NO_ENTRY: u64 = u64::MAX;
-/// Retained segments may use at most half of the free disk space in excess of this reserve.
+/// WAL segments retained for lagging members may use at most half of the free disk space in excess of this reserve.
 const FREE_BYTES_RESERVE: u64 = 256 << 20;
-/// Maximum number of retained segments removed per call, because the calling thread also sends heartbeats.
+/// Maximum number of segments retained for lagging members that one call removes, because the calling thread also sends
+/// heartbeats.
 const MAX_REMOVED_AT_ONCE: usize = 4;
 
 /// Specifies which entries should stay readable for lagging members after the WAL is truncated.
@@ -132,7 +133,8 @@ impl Wal {
         self.kept.iter().map(|segment| segment.bytes as u64).sum()
     }
 
-    /// Returns the index of the oldest entry that `plan_read` can find. All later entries are available too.
+    /// Returns the index of the oldest entry that can be read from the WAL for a lagging member. All later entries are
+    /// available too.
     pub(crate) fn oldest_entry(&self) -> Option<LogIndex> {
         self.readable()
             .map(|(segment, _)| segment.first_index)
@@ -169,8 +171,8 @@ impl Wal {
         is_same
     }
 
-    /// Finds the retained segments at startup. Keeps those whose IDs run up to the WAL's first segment without a gap,
-    /// and removes the others.
+    /// Finds the segments retained for lagging members at startup. Keeps those whose IDs run up to the WAL's first
+    /// segment without a gap, and removes the others.
     pub(super) fn find_kept(&mut self) -> Result<(), Error> {
         let mut found: Vec<_> =
             self.disk.list()?.iter().filter_map(|name| KeptSegment::parse_name(name)).collect();
@@ -187,7 +189,8 @@ impl Wal {
             }
         }
         self.kept = kept;
-        // Apply the free space limit immediately, because on a full disk, the store needs this space to open.
+        // Limit the retained segments by the free disk space immediately, because on a full disk, the store needs their
+        // space to open.
         self.trim_kept(Some(Retention { from: LogIndex(0), max_bytes: u64::MAX }), usize::MAX)
     }
 
@@ -211,8 +214,8 @@ impl Wal {
     fn cut_oldest(&mut self, retention: Option<Retention>) -> Result<(), Error> {
         let segment = self.segments.pop_front().expect("the log has two segments");
         let name = segment_name(segment.id);
-        // Do not retain this segment behind retained ones that were dropped as unreadable. After a crash, nothing would
-        // show that they had been dropped.
+        // Do not retain this segment for lagging members while older retained ones that were given up as unreadable
+        // still exist. After a crash, nothing would show that they had been given up.
         let follows_readable = self.kept.front().map_or(segment.id, |oldest| oldest.id) >= self.readable_from;
         let is_needed =
             retention.is_some_and(|needed| segment.last_index >= needed.from.0 || !self.kept.is_empty());
@@ -243,7 +246,7 @@ impl Wal {
             }
             removed += 1;
         }
-        // Fsync the directory, so that a crash cannot give a segment that became a spare its old name back.
+        // Fsync the directory, so that a crash cannot restore the old name of a segment that was renamed for reuse.
         if removed > 0 { self.disk.sync_directory() } else { Ok(()) }
     }
 

@@ -32,8 +32,8 @@ impl Wal {
         disk.sync_directory()?;
         let recovered = recovery::recover(&*disk, owner)?;
         if recovered.content.begins_after.is_some() && recovered.content.entries.is_empty() {
-            // The caller may switch to a received snapshot because of this snapshot marker, so the marker must survive
-            // a power failure.
+            // The WAL ends with a marker saying that the log continues after a received snapshot. The caller may switch
+            // to that snapshot because of it, so the marker must survive a power failure.
             disk.sync(&segment_name(recovered.last_snapshot_segment))?;
         }
         let mut wal = Self {

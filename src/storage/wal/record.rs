@@ -48,7 +48,7 @@ impl RecordPosition {
         Self { segment, salt: 0, offset: 0 }
     }
 
-    /// Returns the upper half of the salt, which is XORed into the header's `flushed` field.
+    /// Returns the upper half of the segment's random salt, which is XORed into each record header's `flushed` field.
     fn mask(self) -> u32 {
         (self.salt >> 32) as u32
     }
@@ -232,7 +232,8 @@ fn read_header(segment: &[u8], position: RecordPosition) -> Option<Header> {
         payload_checksum: bytes.get_u32_le(),
         flushed: bytes.get_u32_le() ^ position.mask(),
     };
-    // A valid `flushed` is a record boundary at or before this record. Random bytes rarely satisfy that.
+    // `flushed`, the segment's fsynced length when this record was written, must be a record boundary at or before this
+    // record. Random bytes rarely satisfy that.
     let is_possible = header.flushed as usize <= position.offset && header.flushed.is_multiple_of(8);
     (bytes.get_u32_le() == header_checksum && is_possible).then_some(header)
 }

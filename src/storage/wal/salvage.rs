@@ -81,8 +81,8 @@ impl SalvagedLog {
                 DecodedRecord::End => return Ok(true),
                 _ if position.offset == 0 => {
                     self.record_damage(path, "its first record is invalid");
-                    // The salt is the last field of the corrupt head record. Try it anyway: if it is intact, the other
-                    // records' checksums will match.
+                    // The other records' checksums depend on the segment's salt, which is the last field of its corrupt
+                    // first record. Try that salt anyway: if it is intact, their checksums will match.
                     let salt = bytes.get(..HEAD_BYTES).and_then(|head| head.last_chunk());
                     position.salt = salt.map_or(0, |salt| u64::from_le_bytes(*salt));
                     HEAD_BYTES

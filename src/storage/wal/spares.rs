@@ -17,8 +17,8 @@ pub(crate) enum Shortage {
 
 impl Wal {
     /// Returns why the WAL has rejected entries, if the cause may persist. The cause is cleared only once there are two
-    /// spares (the next segment and the reserve), and creating them is retried every `SHORTAGE_DURATION`. A period
-    /// without errors proves nothing, because a follower keeps writing to its reserve.
+    /// spare segments (the next segment, and the reserve for a full disk), and creating them is retried every 30
+    /// seconds. A period without errors proves nothing, because a follower keeps writing to its reserve.
     pub(crate) fn shortage(&mut self) -> Option<Shortage> {
         if self.last_shortage.is_some_and(|(at, _)| self.clock.now() >= at + SHORTAGE_DURATION) {
             match (self.spares.len()..2).try_for_each(|_| self.create_reserve()) {
@@ -48,8 +48,8 @@ impl Wal {
         }
     }
 
-    /// Frees disk space by removing some retained segments, or else one spare. Returns the error `full` if nothing is
-    /// left to remove.
+    /// Frees disk space by removing some of the segments retained for lagging members, or else one spare segment.
+    /// Returns the error `full` if nothing is left to remove.
     #[cold]
     fn free_space(&mut self, full: Error) -> Result<(), Error> {
         self.record_shortage(&full);
@@ -60,7 +60,7 @@ impl Wal {
         self.disk.remove(&spare.name)
     }
 
-    /// Turns a segment that is no longer needed into a spare, or removes it.
+    /// Keeps the file of a segment that is no longer needed for reuse as a future segment, or removes it.
     pub(super) fn discard(&mut self, name: &str, bytes: usize) -> Result<(), Error> {
         let spares = self.spares.len() + usize::from(self.preparing.is_some());
         if spares >= MAX_SPARES

@@ -14,8 +14,8 @@ use crate::wire::KeyValue;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 use crate::wire::log::auth_change::Kind as AuthKind;
 
-/// The key prefix of the v2 API. That API proposes as root for all its users, so `applied` lines omit the user root for
-/// these keys.
+/// The key prefix of the v2 API. That API proposes as root for all its users, so when the apply thread audits a change
+/// to these keys, it omits the user root.
 const V2_PREFIX: &str = "/v2/";
 
 /// Collects the changes of the batch that the apply thread is applying, and writes their `applied` lines.
@@ -76,7 +76,7 @@ impl AppliedChanges {
         self.command = Some((index, proposer, command.clone()));
     }
 
-    /// Records the result of the saved command, if the command changed keys or was an administrative change.
+    /// Records the result of the command that was just applied, if it changed keys or was an administrative change.
     pub fn add(&mut self, result: &CommandResult) {
         let Some((index, proposer, command)) = self.command.take() else { return };
         let (Some(kind), Ok(outcome)) = (&command.kind, result) else { return };
@@ -100,7 +100,8 @@ impl AppliedChanges {
         self.changes.push(Change { proposer, cause: Cause { call, user, via }, subject, effect });
     }
 
-    /// Finishes the batch and emits its lines. `stored` holds the batch's key changes in revision order.
+    /// Finishes a batch of applied commands and emits its audit log lines. `stored` holds the batch's key changes in
+    /// revision order.
     pub fn end(&mut self, stored: &[StoredChange]) {
         for Change { proposer, cause, mut subject, effect } in self.changes.drain(..) {
             let Some(revision) = effect.revision.map(Revision) else {

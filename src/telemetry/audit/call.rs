@@ -166,7 +166,8 @@ impl AuditedCall {
         self.0.state.lock().user.is_some()
     }
 
-    /// Sets the subject (the keys and IDs to log) for a call whose request the dispatcher does not read.
+    /// Sets the subject (the keys and IDs to log) for a call whose request the front end does not read before passing
+    /// it to its handler.
     pub fn set_subject(&self, subject: CallSubject) {
         self.0.state.lock().subject = Some(subject);
     }
@@ -175,8 +176,8 @@ impl AuditedCall {
     pub fn needs_line(&self, ending: CallEnding<'_>, level: impl FnOnce() -> AuditLevel) -> bool {
         let write = self.0.state.lock().write;
         match (write, ending.result) {
-            // The write has its own line. Add another only if the call failed after the write succeeded, for example
-            // because a lock's lease expired or a proclamation came too late.
+            // The write that this call proposed has its own audit log line. Add another only if the call failed after
+            // the write succeeded, for example because a lock's lease expired or an election's Proclaim came too late.
             (Some(write), result) => {
                 write == AuditResult::Ok && matches!(result, AuditResult::Denied | AuditResult::Failed)
             }
@@ -196,7 +197,8 @@ impl AuditedCall {
         }
     }
 
-    /// Writes the call's line. A subject that was stored with `set_subject` takes precedence over `subject`.
+    /// Writes the call's audit log line. Keys and IDs that were stored with `set_subject` take precedence over those in
+    /// `subject`.
     pub fn write_line(&self, ending: CallEnding<'_>, subject: CallSubject) {
         let named = self.0.state.lock().subject.clone();
         self.write(ending, named.unwrap_or(subject), None);

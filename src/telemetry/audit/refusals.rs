@@ -9,18 +9,19 @@ const BURST_BYTES: u32 = 256 << 10;
 /// The time in which the rate limit regains one byte. This allows about 5 MiB per day.
 const BYTE_TIME: Duration = Duration::from_millis(16);
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// The number of hosts that a `gap` line lists. Calls from further hosts are only included in the total.
+/// The number of client hosts that the audit log lists when it reports calls omitted by the rate limit. Calls from
+/// further hosts are only included in the total.
 const MAX_HOSTS: usize = 8;
 
 #[derive(Default)]
 pub(super) struct RefusalLimit {
-    /// The time at which the full burst will be available again.
+    /// The time at which the rate limit's full burst size will be available again.
     refilled_at: Option<Instant>,
     reported_at: Option<Instant>,
     skipped: SkippedCalls,
 }
 
-/// The calls whose lines were omitted since the last `gap` line.
+/// The calls whose audit log lines were omitted, and that no `gap` line has reported yet.
 #[derive(Default)]
 pub(super) struct SkippedCalls {
     pub calls: u64,
@@ -49,8 +50,9 @@ impl RefusalLimit {
         }
     }
 
-    /// Takes the skipped calls for a `gap` line, at most once per `REPORT_INTERVAL`. The first skipped call is reported
-    /// immediately, so that the file shows the gap even after a crash.
+    /// Takes the calls whose audit log lines were omitted, so that a `gap` line can report them, at most once per
+    /// `REPORT_INTERVAL`. The first omitted call is reported immediately, so that the file shows the gap even after a
+    /// crash.
     pub fn take_if_due(&mut self, now: Instant) -> Option<SkippedCalls> {
         if self.reported_at.is_some_and(|reported_at| now < reported_at + REPORT_INTERVAL) {
             return None;

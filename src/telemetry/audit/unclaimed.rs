@@ -6,9 +6,10 @@ use std::collections::{BTreeSet, VecDeque};
 
 use crate::base::ids::Revision;
 
-/// If more than this many bytes of lines are held behind the oldest line, that line is written without waiting for a
-/// claim. Its revision may then get two lines. The oldest line's own size is not counted, or a large write would always
-/// get two lines, and the second could overflow the queue.
+/// The apply thread's audit log line for a revision is held back in case the client's call reports that revision
+/// itself. If more than this many bytes are held behind the oldest line, that line is written anyway, and its revision
+/// may get two lines. The oldest line's own size is not counted, or a large write would always get two lines, and the
+/// second could overflow the output queue.
 const MAX_HELD_BYTES: usize = 4 << 20;
 
 #[derive(Default)]
@@ -16,7 +17,8 @@ pub(super) struct Unclaimed {
     next_ticket: u64,
     /// The tickets (sequence numbers) of the writes in flight.
     open: BTreeSet<u64>,
-    /// The offered lines that are waiting for a possible claim, in revision order.
+    /// The apply thread's audit log lines, in revision order, that are held back because a write in flight may still
+    /// report the same revision itself.
     held: VecDeque<Offer>,
     held_bytes: usize,
     claimed: BTreeSet<Revision>,
@@ -25,20 +27,21 @@ pub(super) struct Unclaimed {
 struct Offer {
     revision: Revision,
     line: String,
-    /// Writes with this ticket or a higher one started after the change, and so cannot claim it.
+    /// Writes with this sequence number or a higher one started after the change was applied, so they cannot have
+    /// caused it.
     later_ticket: u64,
 }
 
 impl Unclaimed {
-    /// Registers a write that is about to be proposed, and returns its ticket.
+    /// Registers a write that is about to be proposed, and returns its sequence number.
     pub fn begin(&mut self) -> u64 {
         self.open.insert(self.next_ticket);
         self.next_ticket += 1;
         self.next_ticket - 1
     }
 
-    /// Unregisters a write, which claims the revision `claim` if that is set. Calls `write` with the held lines that
-    /// can no longer be claimed.
+    /// Unregisters a finished write. `claim` is the revision that the write reports in its own audit log line, if any.
+    /// Calls `write` with the held lines whose revisions no write in flight can still report.
     pub fn end(&mut self, ticket: u64, claim: Option<Revision>, write: impl FnMut(&str)) {
         self.open.remove(&ticket);
         self.claimed.extend(claim);
@@ -66,7 +69,8 @@ impl Unclaimed {
             if !is_claimed {
                 write(line);
             }
-            // Remove this revision's claim, and any older claims that arrived after their lines were written.
+            // Forget that a call has reported this revision, and likewise for older revisions that a call reported only
+            // after their held lines were written.
             while self.claimed.first().is_some_and(|claimed| claimed <= revision) {
                 self.claimed.pop_first();
             }
@@ -85,7 +89,8 @@ mod tests {
     proptest! {
         #![proptest_config(crate::tests::seeds::properties(256))]
 
-        /// Writes start, are applied, are offered and finish in any order. Some finish without learning their outcome.
+        /// Each revision gets one audit log line, in whatever order writes start, are applied, get a line from the
+        /// apply thread, and finish. Some finish without learning their outcome.
         #[test]
         fn each_revision_gets_exactly_one_line(steps in proptest::collection::vec((0..5, 0..8usize), 0..200)) {
             let (mut unclaimed, mut lines) = (Unclaimed::default(), Vec::<i64>::new());

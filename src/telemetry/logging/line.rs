@@ -49,7 +49,7 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// Returns the module path that log lines show, after applying `RELEASED_TARGETS`.
+    /// Returns the module path that log lines show. A renamed module keeps the path that it had in earlier releases.
     pub(super) fn target(self) -> Cow<'static, str> {
         let released = RELEASED_TARGETS
             .iter()

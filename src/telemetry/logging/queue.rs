@@ -85,14 +85,14 @@ struct State {
     waiting: Lines,
     /// The number of lines dropped since the last queued line.
     dropped: u64,
-    /// The length of the longest queued record (a group of lines from `push_record`). It does not count against the
-    /// capacity, so a record of any length can be written.
+    /// The length of the longest queued record (a group of lines that must be queued or dropped together). It does not
+    /// count against the queue's capacity, so a record of any length can be written.
     longest_record: usize,
     /// When the writer thread took its current batch, or `None` if it is idle.
     writing_since: Option<Instant>,
     /// Whether a write has failed since the writer thread took its current batch.
     is_retrying: bool,
-    /// Whether a write has failed since `finish` was called.
+    /// Whether a write to the output has failed since the exiting process started to wait for its last lines.
     failed: bool,
 }
 

@@ -16,7 +16,7 @@ use crate::telemetry::{audit, logging};
 use crate::wire::etcdserverpb::AlarmType;
 
 /// etcd's feature gates, each with its stage and whether Decklog behaves as if it were enabled. The two gates for
-/// corruption checks are not listed, because `corruption` sets them.
+/// corruption checks are not listed, because the `cluster::corruption` module sets their gauges.
 const FEATURES: [(&str, &str, bool); 9] = [
     ("AllAlpha", "ALPHA", false),
     ("AllBeta", "BETA", false),

@@ -39,8 +39,8 @@ fn a_successor_must_pass_ten_consecutive_checks_in_one_term() {
     assert_eq!(leader_after(script, 9, |_| true), 1);
     assert_eq!(leader_after(script, 2, |message| message.from != 3), 1);
     assert_eq!(leader_after(script, 8, |_| true), 1);
-    // Change the term midway between two of the leader's readiness checks, so that the next check already sees a report
-    // from the new term.
+    // Change the term midway between two of the leader's checks for a ready successor, so that the next check already
+    // sees a follower's report from the new term.
     run_ticks(script, &ALL, ELECTION_TICKS / 2, |_| true);
     move_leader(script, 1, 2);
     move_leader(script, 2, 1);

@@ -58,7 +58,7 @@ pub const LOOP_OPTIONS: LoopOptions = LoopOptions {
     request_timeout: Duration::from_secs(7),
     skip_first_timeout: false,
 };
-/// Watch hub limits that are small enough to make watchers fall behind.
+/// Limits for the watch hub (which sends events to watchers) that are small enough to make watchers fall behind.
 const LIMITS: HubLimits =
     HubLimits { queued_batches: 4, queued_sends: 3, changes_per_slice: 5, ..HubLimits::DEFAULT };
 

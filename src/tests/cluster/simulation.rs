@@ -134,8 +134,8 @@ pub struct Simulation {
     /// The links that currently drop all messages, as (from, to) member IDs.
     cut_links: BTreeSet<(u64, u64)>,
     loss_percent: u32,
-    /// The traffic on each (from, to) link. `None` outside the idle part of the degraded phase, when traffic is not
-    /// counted.
+    /// The traffic on each (from, to) link. `None` outside the idle part of the degraded phase (the phase with lasting
+    /// faults), when traffic is not counted.
     idle_traffic: Option<BTreeMap<(u64, u64), Traffic>>,
     requests: Vec<PendingRequest>,
     puts: u64,
@@ -259,12 +259,12 @@ impl Simulation {
         self.finish()
     }
 
-    /// Runs the final checks after faults and load have stopped, and the degraded phase for a third of the seeds.
-    /// Returns a hash of all events.
+    /// Runs the final checks after faults and load have stopped, and for a third of the seeds also the degraded phase
+    /// (lasting faults and an idle period). Returns a hash of all events.
     fn finish(&mut self) -> u64 {
         self.settle();
         // The other choices that depend on the seed use moduli that are coprime to 3, so every cluster size and
-        // incident type gets degraded phases.
+        // incident type gets degraded phases (lasting faults and an idle period).
         if self.seed.is_multiple_of(3) {
             self.run_degraded();
             self.settle();

@@ -172,7 +172,8 @@ impl HeldSnapshot {
                 return;
             }
         };
-        // The read must have returned all changes through revision `done`, without splitting a revision.
+        // The read of the change history must have returned all changes through revision `done`, without splitting a
+        // revision.
         let expected =
             naive.events_in(self.pin, from, done).unwrap_or_else(|why| panic!("{why:?}, {}", context()));
         let mut found_revisions = found.iter().map(|change| (change.at.main.0, change.at.sub)).peekable();

@@ -170,8 +170,8 @@ fn a_crash_during_an_install_never_mixes_states() {
         let copy = crash_copy(directory);
         assert_eq!(recovered_entry(copy.path(), begins_after).expect("the new state is recovered"), 40);
     }
-    // Simulate a crash after `CURRENT` was replaced but before the old store was removed, and then a crash just before
-    // `CURRENT` was replaced.
+    // Simulate a crash after the file `CURRENT`, which names the live database, was replaced but before the old store
+    // was removed, and then a crash just before `CURRENT` was replaced.
     let copy = crash_copy(before_activation.path());
     fs::copy(directory.join("CURRENT"), copy.path().join("CURRENT")).expect("the file is copied");
     assert_eq!(recovered_entry(copy.path(), Some(position(40))).expect("the new state is recovered"), 40);

@@ -24,8 +24,8 @@ const RUNS: u64 = 100;
 /// With at least this many runs, `RARE_EVENTS` must also occur.
 const MANY_RUNS: u64 = 300;
 const STARTS: usize = 6;
-/// The events that must occur in `RUNS` runs. Together with `RARE_EVENTS`, they include a fault in every kind of disk
-/// or store call that writes.
+/// The events that must occur in the default number of simulation runs. Together with `RARE_EVENTS`, they include a
+/// fault in every kind of disk or store call that writes.
 const EVENTS: &[&str] = &[
     "unanswered kept",
     "unanswered lost",

@@ -45,8 +45,8 @@ fn leftovers(member: &mut TestMember) -> u64 {
     member.stored_revisions().len() as u64 - member.reader().snapshot().count_changes()
 }
 
-/// Returns a member whose store has five leftovers from a partial compaction: one overwritten value in each of five
-/// blocks.
+/// Returns a member whose store has five compacted changes that a partial compaction left on disk: one overwritten
+/// value in each of five blocks.
 fn with_leftovers(quota_bytes: Option<u64>) -> TestMember {
     let mut member = TestMember::new(StoreLocation::disk());
     member.allow_partial_compactions(quota_bytes);

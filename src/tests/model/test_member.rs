@@ -229,7 +229,7 @@ impl TestMember {
         self.running().persist.step_compaction(changes).expect("the compaction continues");
     }
 
-    /// Allows partial compactions until the next restart.
+    /// Allows partial compactions, which leave some compacted changes on disk, until the next restart.
     pub fn allow_partial_compactions(&mut self, quota_bytes: Option<u64>) {
         let running = self.running.take().expect("the member runs");
         self.running =

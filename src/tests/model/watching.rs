@@ -52,7 +52,7 @@ struct Run {
     hub: HubThread,
     input: HubInput,
     watches: HubHandle,
-    /// Published changes that the hub has not received yet.
+    /// Published changes that the watch hub (which sends events to watchers) has not received yet.
     undelivered: VecDeque<Published>,
     clients: Vec<Client>,
     now: Instant,
@@ -126,7 +126,7 @@ impl Run {
         self.finish()
     }
 
-    /// Applies and publishes one random entry. The hub receives its changes later, through `deliver`.
+    /// Applies and publishes one random entry. The watch hub receives its changes later, through `deliver`.
     fn apply_entry(&mut self) {
         let commands: Vec<_> =
             (0..self.ops.random.random_range(1..3)).map(|_| self.ops.command(&self.naive)).collect();
@@ -152,7 +152,7 @@ impl Run {
 
     /// Sometimes installs a snapshot from a member that is ahead. Watchers receive the events that they missed from the
     /// snapshot, unless those are compacted. An install can therefore cancel a watcher that was never behind, so runs
-    /// with `is_without_delay` skip it.
+    /// in which no watcher may fall behind skip it.
     fn install(&mut self) {
         if self.is_without_delay || self.ops.random.random_ratio(1, 2) {
             return;
@@ -232,13 +232,14 @@ impl Run {
         }
     }
 
-    /// Runs the hub until it has no more work. This allows for many iterations without a response, because an iteration
-    /// handles one request, and some requests get no response.
+    /// Runs the watch hub until it has no more work. This allows for many iterations without a response, because an
+    /// iteration handles one request, and some requests get no response.
     fn settle(&mut self) {
         self.run_until_idle(64 * (MAX_CLIENTS + 1));
     }
 
-    /// Runs the hub and reads all responses, until `idle_iterations` consecutive iterations have sent no response.
+    /// Runs the watch hub and reads all responses, until `idle_iterations` consecutive iterations have sent no
+    /// response.
     fn run_until_idle(&mut self, idle_iterations: usize) {
         let mut idle = 0;
         while idle < idle_iterations {

@@ -94,8 +94,8 @@ pub(super) fn clock_regressions(
     let found = backup.archive.clock_regressions(timeline, &|| spinner.tick());
     spinner.finish_and_clear();
     let is_future = |point: &RestorePoint| point.time > backup.now.saturating_add(LOCAL_CLOCK_TOLERANCE);
-    // If the time before a regression is still in the future, that time was the wrong one, so the regression is
-    // harmless once its segment has been pruned.
+    // If the timestamp before a backward jump is still in the future, it was the wrong one of the two. The jump
+    // therefore no longer matters once its segment has been pruned.
     let matters = |regression: &ClockRegression| {
         regression.segment >= timeline.first_segment || !is_future(&regression.before)
     };
@@ -115,8 +115,8 @@ pub(super) fn clock_regressions(
 }
 
 impl PointSelector {
-    /// Replays the backup up to the selected restore point. Returns the state, and the restore target for a new cluster
-    /// that starts with it.
+    /// Replays the backup up to the selected restore point. Returns the state, and the `--point` value for a new
+    /// cluster that starts with it.
     pub fn find(self, backup: &OpenBackup) -> Result<(Replay, RestoreTarget), Error> {
         if matches!(self, Self::Time(time) if time > backup.now.saturating_add(CLOCK_TOLERANCE)) {
             return Err(Error::Future);
@@ -219,8 +219,8 @@ impl PointSelector {
             terminal::print_error(&format!("Warning: {defect}; using an earlier full backup"));
         }
         let last = replay.point;
-        // If the span ends at a gap, report an unreadable full backup instead, because it may be the one that would end
-        // the gap.
+        // If this range of restore points ends before the timeline does, prefer reporting a defective full backup to
+        // reporting a gap, because that full backup may be the one from which the later segments could be restored.
         let defective_full_backup =
             timeline.defects.last().filter(|_| span.last_segment < timeline.last_segment);
         match replay.broken_by.as_ref().or(span.broken_by.as_ref()).or(defective_full_backup) {
@@ -246,8 +246,9 @@ impl PointSelector {
     }
 }
 
-/// Returns the newest timeline if initial members would also restore it automatically. If the backup is in doubt, fails
-/// with a list of the candidates.
+/// Returns the newest timeline if a new cluster that bootstraps from this backup would also choose it automatically.
+/// Fails with a list of the candidates if that timeline cannot be restored to its end, or may not have superseded all
+/// others.
 fn newest_timeline(backup: &OpenBackup) -> Result<&Timeline, Error> {
     let RestoreChoice::Doubt { reasons, .. } = backup.summary.choose(backup.initial_cluster_hash, None)
     else {
@@ -275,8 +276,8 @@ fn newest_timeline(backup: &OpenBackup) -> Result<&Timeline, Error> {
     )))
 }
 
-/// Returns the one candidate timeline that covers `time`, provided that the candidates are the same cluster before and
-/// after its recoveries, by the rule used for the latest restore point. Returns `None` if the user must choose.
+/// Returns the one candidate timeline that covers `time`, provided that the newest candidate has superseded all others,
+/// so that they are one cluster before and after its recoveries. Returns `None` if the user must choose.
 fn successive_timeline_at<'a>(
     backup: &OpenBackup,
     candidates: &[&'a Timeline],
@@ -314,8 +315,8 @@ fn advice(backup: &OpenBackup, timeline: &Timeline, last: Option<RestorePoint>) 
     format!("{}{flag}; --rescue skips missing objects", describe_last_point(last.as_ref()))
 }
 
-/// Checks that a replay really has the state at `time`. The reliable timestamps on either side of its end must not
-/// overlap a clock regression, and no write with an unreliable timestamp may lie between them.
+/// Checks that a replay really has the state at `time`. The interval between the reliable timestamps before and after
+/// its end must not overlap a backward jump of the clock, and must not contain a write with an unreliable timestamp.
 fn check_time(
     time: i64,
     replay: Result<Replay, Error>,
@@ -338,8 +339,8 @@ fn check_time(
     Ok(replay)
 }
 
-/// Checks whether a timeline may contain `revision`. Each restore bumps the revision to a new multiple of
-/// `REVISION_STEP`, so a timeline can only have revisions in the steps that it covers.
+/// Checks whether a timeline may contain `revision`. Each restore bumps the revision to a new multiple of one billion
+/// (`REVISION_STEP`), so a timeline can only have revisions in the blocks of one billion that it spans.
 fn may_have_revision(timeline: &Timeline, revision: i64) -> bool {
     timeline.extent().is_none_or(|(first, end)| {
         (first.revision / REVISION_STEP..=end.revision.saturating_add(REVISION_STEP / 2) / REVISION_STEP)

@@ -47,8 +47,8 @@ impl FindingPrinter {
         let mut timelines = self.timelines.borrow_mut();
         let (list, item) = match finding {
             BackupFinding::Timeline(timeline) => {
-                // Replace an earlier section for the same timeline. `verify` starts over if the server prunes the
-                // timeline during the check.
+                // Replace any earlier findings for the same timeline, because `decklog backup verify` starts over if a
+                // server prunes the timeline while it is being verified.
                 timelines.pop_if(|last| last["timeline"] == timeline.number);
                 let (number, cluster) = (timeline.number, cluster_of(timeline));
                 return timelines

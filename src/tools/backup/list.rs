@@ -55,9 +55,9 @@ pub(super) fn show(timeline: &Timeline, emit: &dyn Fn(BackupFinding<'_>)) -> usi
     faults
 }
 
-/// Returns the `Archive` with which to read `span`. An archive with a key file rejects unencrypted objects, because a
-/// writer without the key could have planted them. A span from before encryption was enabled is therefore read without
-/// the key file, as a restore of it must be.
+/// Returns the backup handle with which to read `span`, a range of restore points. A handle with a key file rejects
+/// unencrypted objects, because a writer without the key could have planted them. A range from before encryption was
+/// enabled is therefore read without the key file, as a restore of it must be.
 pub(super) fn reader_for(backup: &OpenBackup, timeline: &Timeline, span: &Span) -> Archive {
     let is_encrypted = |span: &Span| span.full_backups[0].key.is_some();
     let is_before_key = match timeline.spans.iter().find(|other| is_encrypted(other)) {

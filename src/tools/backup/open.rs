@@ -29,8 +29,8 @@ use crate::wire::etcdserverpb::RangeRequest;
 use directory::CopyDirectory;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// The `ETCDCTL_` variables that are safe to use with the copy. Others could direct a command to production, or make it
-/// require TLS.
+/// The `ETCDCTL_` variables that are safe to use with the temporary copy that `decklog open` serves. Others could
+/// direct a command to production, or make it require TLS.
 const KEPT_VARIABLES: [&str; 4] = ["ENDPOINTS", "COMMAND_TIMEOUT", "HEX", "WRITE_OUT"];
 
 /// Serve a temporary copy of a snapshot or restore point for etcdctl and the console. The source is not modified.
@@ -76,15 +76,17 @@ impl OpenCommand {
                 failure = running.failed() => Err(failure.into()),
             };
             CleanupGuard::terminate_child();
-            // The copy is about to be deleted, so a failure to save its data does not matter.
+            // The temporary member's data directory is about to be deleted, so a failure to save its data does not
+            // matter.
             drop(running.stop().await);
             result
         };
         runtime::block_on(work).map_err(Error::Runtime)?
     }
 
-    /// Builds the copy's configuration, ignoring environment variables. An operator's shell may have a real member's
-    /// variables, which would make the copy write to that member's backup.
+    /// Builds the configuration of the temporary member that `decklog open` runs, ignoring environment variables. An
+    /// operator's shell may have a real member's variables, which would make the temporary member write to that
+    /// member's backup.
     fn configure(&self, directory: &CopyDirectory) -> Result<Config, config::Error> {
         let endpoint = directory.endpoint();
         let flags = [
@@ -108,7 +110,8 @@ impl OpenCommand {
         Ok(*config)
     }
 
-    /// Writes the copy's data directory. Returns its store, and a description of the source for messages.
+    /// Restores the snapshot or backup into a temporary data directory. Returns its store, and a description of the
+    /// source for messages.
     fn restore(&self, config: &Config, directory: &CopyDirectory) -> Result<(OpenedStore, String), Error> {
         let wanted = self.revision.map(PointSelector::Revision).or(self.time.map(PointSelector::Time));
         if let Some(path) = SnapshotFile::path_in(&self.source)? {
@@ -137,8 +140,8 @@ impl OpenCommand {
         Ok((restore::from_replay(config, &backup.archive, &replay)?, name))
     }
 
-    /// Runs the user's command against the copy. Without a command, serves the web console until a signal stops the
-    /// process.
+    /// Runs the user's command against the temporary member at `endpoint`. Without a command, serves the web console
+    /// until a signal stops the process.
     async fn serve(&self, name: &str, endpoint: String) -> Result<ExitCode, Error> {
         let channel = ChannelOptions::from_flags(&TlsArguments::default())?;
         let settings = ClientSettings::new(channel, ClientIdentity::Anonymous);
@@ -154,7 +157,8 @@ impl OpenCommand {
             if self.writable { "writable" } else { "read-only" }
         );
         if let Some((executable, args)) = self.command.split_first() {
-            // Print the summary to standard error, because standard output belongs to the user's command.
+            // Print the summary of the opened data to standard error, because standard output belongs to the user's
+            // command.
             terminal::print_error(&summary);
             return run_command(Command::new(executable).args(args).env("ETCDCTL_ENDPOINTS", endpoint)).await;
         }

@@ -27,8 +27,8 @@ const MAX_LAYERS: usize = 8;
 /// Limits the size of a tar entry's headers, because the `tar` crate keeps a long file name in memory regardless of its
 /// size.
 const MAX_HEADER_BYTES: u64 = 16 << 20;
-/// If a file's name contains one of these but its content is not recognized, the user gets a warning, because it may be
-/// the snapshot that they meant.
+/// If a file in an archive has one of these in its name but is not recognized as a snapshot, the user gets a warning,
+/// because it may be the snapshot that they meant.
 const SNAPSHOT_NAME_HINTS: [&str; 2] = [".db", "snap"];
 
 #[derive(Debug, thiserror::Error)]
@@ -147,7 +147,8 @@ impl Search<'_> {
         let Some(kind) = FileKind::of(&head) else {
             let file_name =
                 name.split(" in ").next().and_then(|path| path.rsplit('/').next()).unwrap_or(name);
-            // Ignore short files, because checksum files and macOS metadata files are also named like snapshots.
+            // Do not warn about short unrecognized files, because checksum files and macOS metadata files are also
+            // named like snapshots.
             if head.len() as u64 == HEADER_PROBE_BYTES
                 && SNAPSHOT_NAME_HINTS.iter().any(|part| file_name.contains(part))
             {
@@ -183,8 +184,8 @@ impl Search<'_> {
                 self.search_zip(file, name, layers + 1)?;
             }
         }
-        // Read this file to its end if it held the wanted snapshot, because the enclosing layer verifies its checksum
-        // only there. A database copied from a data directory has no other checksum.
+        // Read this file to its end if it held the wanted snapshot, because the enclosing archive or decompressor
+        // verifies its checksum only there. A database copied from a data directory has no other checksum.
         if (found_before + 1..=self.found.len()).contains(&self.wanted) {
             io::copy(&mut whole, &mut io::sink()).map_err(&failed)?;
         }

@@ -42,7 +42,7 @@ pub(super) fn find(
     Ok((replay, target))
 }
 
-/// Returns the leases that rescued keys refer to, but whose grants were lost.
+/// Returns the IDs of the leases that keys recovered from a damaged backup refer to, but whose grants were lost.
 fn missing_leases(archive: &Archive, replay: &Replay) -> Result<BTreeSet<i64>, backup::Error> {
     let mut leases = BTreeSet::new();
     archive.read_pairs(replay, &|_| true, &mut |change| {

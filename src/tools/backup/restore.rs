@@ -142,7 +142,8 @@ impl RestoreCommand {
             return Err(Error::UnknownRevisions(timeline));
         }
         let target = target.bumped(self.bump_revision);
-        // A rescued state cannot be specified with `--point`.
+        // `--point` cannot reproduce a state that `--rescue` recovered from a damaged backup, so do not suggest a
+        // `--point` value for it.
         if !self.rescue {
             self.check_earlier_restores(target, &backup.timelines)?;
             self.show_target(target, &replay, &backup.summary);
@@ -203,8 +204,8 @@ impl RestoreCommand {
     fn check_earlier_restores(&self, target: RestoreTarget, timelines: &[Timeline]) -> Result<(), Error> {
         let mut restores = if self.point.is_some() { Vec::new() } else { target.earlier_restores(timelines) };
         if !self.dry_run && self.to_snapshot.is_none() {
-            // Given the member flags, compute the cluster ID that the earlier restore would have produced. It shows
-            // whether that timeline really started from this restore point.
+            // Each later timeline may come from an earlier restore of this restore point. Check that by comparing its
+            // cluster ID with the one that such a restore would have produced with this command's member flags.
             for (number, earlier) in std::mem::take(&mut restores) {
                 let cluster = format!("{:x}", self.member_config_for(earlier)?.member.cluster_id.0);
                 let head = timelines
@@ -231,8 +232,8 @@ impl RestoreCommand {
         Ok(())
     }
 
-    /// Returns the configuration of the member to be restored. The restore target is appended to the cluster token and
-    /// thus changes the cluster ID, so members restored with different data reject each other.
+    /// Returns the configuration of the member to be restored. `target`, the `--point` value, is appended to the
+    /// cluster token and thus changes the cluster ID, so members restored with different data reject each other.
     fn member_config_for(&self, target: RestoreTarget) -> Result<Config, Error> {
         let mut member = self.member.clone();
         member.initial_cluster_token += &format!("/{target}");

@@ -28,13 +28,14 @@ pub(super) struct SnapshotFile {
     pub state: Restore,
     /// The snapshot's name in messages.
     pub name: String,
-    /// Prevents etcd from changing its database while it is being read.
+    /// A file lock that prevents etcd from changing its database while it is being read.
     _lock: Option<File>,
     _unpacked: Option<Unpacked>,
 }
 
 impl EntryChoice {
-    /// Fails if `--entry` was given. Called for sources that are not archives.
+    /// Fails if `--entry`, which selects a snapshot within an archive, was given. Called for sources that are not
+    /// archives.
     pub fn reject_if_set(self, source: impl ToString) -> Result<(), Error> {
         self.entry.map_or(Ok(()), |_| Err(Error::NoArchive(source.to_string())))
     }
@@ -97,8 +98,8 @@ impl SnapshotFile {
     }
 }
 
-/// Returns the error for a location that contains no timeline. If it is a directory of snapshots, or etcd's `member` or
-/// `member/snap`, the error suggests a file to use instead.
+/// Returns the error for a location that contains no continuous backup. If it is a directory of snapshots, or etcd's
+/// `member` or `member/snap`, the error suggests a file to use instead.
 pub(super) fn no_backup_error(location: &BackupLocation) -> Error {
     let BackupLocation::Directory(directory) = location else { return Error::Empty(location.clone()) };
     let entries =

@@ -38,8 +38,8 @@ pub(super) use selection::{MissingKeys, Selection};
 
 const KEYS_PER_PAGE: i64 = 500;
 const MAX_CONCURRENT_WRITES: usize = 32;
-/// How often a key's lease is granted before giving up. In a slow cluster, a short lease can expire between its grant
-/// and the put.
+/// How many times a key's lease is granted before the restore of that key gives up. In a slow cluster, a short lease
+/// can expire between its grant and the put.
 const GRANTS_PER_KEY: usize = 3;
 const TOO_LARGE_HINT: &str = "A conditional write is larger than the original put. Increase \
                               --max-request-bytes on the members and for this command, then retry.";
@@ -64,7 +64,8 @@ struct KeyDiff {
     /// Keys in the cluster that did not exist at the restore point.
     added: BTreeSet<Bytes>,
     equal: BTreeSet<Bytes>,
-    /// The keys in `to_restore` whose live values must not be replaced, each with the reason.
+    /// The changed keys whose live values must not be replaced because the Kubernetes object may have been recreated,
+    /// each with an explanation for the user.
     conflicts: BTreeMap<Bytes, &'static str>,
     /// The UIDs of the Kubernetes objects that were read from the cluster and are not terminating.
     live_uids: HashSet<String>,
@@ -87,8 +88,8 @@ impl Undo<'_> {
         if let Some(absent) = self.selection.missing_from(&pairs) {
             return Err(Error::NotAtRevision { absent, revision });
         }
-        // Drop the file, which deletes an unpacked snapshot, before connecting. A signal during the password prompt
-        // would leave it behind.
+        // Drop the snapshot file before connecting to the cluster, which deletes it if it was unpacked from an archive.
+        // A signal during the password prompt would leave that temporary file behind.
         let ttls = {
             let file = file;
             lease_ttls(file.state.rows.into_iter())
@@ -134,9 +135,9 @@ impl Undo<'_> {
         })
     }
 
-    /// Returns advice on which `--revision` restores the terminating objects as they were before their deletion. If any
-    /// was selected only by `--namespace`, prints a revision for each object instead of a common one, because one of
-    /// them may have been terminating for weeks.
+    /// Returns advice on which `--revision` restores the terminating Kubernetes `objects` as they were before their
+    /// deletion. If any was selected only by `--namespace`, prints a revision for each object instead of a common one,
+    /// because one of them may have been terminating for weeks.
     fn advise_revisions(&self, objects: &[KeyValue], deletions: &Deletions) -> String {
         if objects.iter().all(|object| self.selection.matches_key_flags(&object.key)) {
             let revision = objects.iter().map(|object| deletions.before(object)).fold(i64::MAX, i64::min);
@@ -208,8 +209,8 @@ impl Undo<'_> {
                 let (first, rest) = to_restore.partition(|(pair, _)| self.selection.is_namespace(&pair.key));
                 write_pairs(self.report, &client, ttls, [first, rest]).await?;
             }
-            // If terminating objects were skipped, let the caller report those instead, because that error states the
-            // revision to use.
+            // If terminating Kubernetes objects were skipped, let the caller report those instead of failing here for
+            // skipped volumes or recreated objects, because its error states the revision to use.
             let recreated = if self.overwrites { diff.conflicts.len() } else { 0 };
             match (skipped.len(), volumes, recreated) {
                 (0, 1.., _) => Err(Error::VolumesSkipped(volumes)),
@@ -272,7 +273,7 @@ impl Undo<'_> {
                 Ok(())
             });
             match read.await {
-                // Skip the warning, because the user needs permissions only for the selected keys.
+                // Skip the namespace warning, because the user needs permissions only for the selected keys.
                 Err(Error::Client(client::Error::Refused(status)))
                     if status.code() == Code::PermissionDenied =>
                 {
@@ -348,12 +349,13 @@ impl KeyDiff {
         }
     }
 
-    /// Warns about restored objects whose owners may no longer exist. `to_restore` must contain only the pairs that
-    /// will be written.
+    /// Warns about restored Kubernetes objects whose owners may no longer exist. The pairs that will not be written
+    /// must already have been removed from `to_restore`.
     fn warn_of_unknown_owners(&self, report: RestoreReport) {
         let restored_uids = self.to_restore.values().filter_map(|(pair, _)| owners::active_uid(pair));
         let known_uids = self.live_uids.iter().cloned().chain(restored_uids).collect();
-        // Also check objects that still exist but are terminating, because they may have lost their owner as well.
+        // Besides deleted objects, check the owners of those that still exist but are terminating, because they may
+        // have lost their owner as well.
         let is_active =
             |pair: &KeyValue| owners::active_uid(pair).is_some_and(|uid| self.live_uids.contains(&uid));
         let deleted = self.to_restore.values().filter(|(pair, revision)| *revision == 0 || !is_active(pair));
@@ -391,8 +393,9 @@ fn lease_ttls(rows: impl Iterator<Item = TableWrite>) -> BTreeMap<i64, i64> {
     leases.map(|lease| (lease.id.0, lease.ttl.min(MAX_TTL))).collect()
 }
 
-/// Writes the key-value pairs to the cluster in two stages. A key that is rejected does not stop the others in its
-/// stage. The second stage runs only if the first fully succeeded, so that no object is restored without its Namespace.
+/// Writes the key-value pairs to the cluster in two stages: the selected Kubernetes Namespace object, if any, and then
+/// all other keys. A key that is rejected does not stop the others in its stage. The second stage runs only if the
+/// first fully succeeded, so that no object is restored without its Namespace.
 async fn write_pairs(
     report: RestoreReport,
     client: &EtcdClient,

@@ -16,8 +16,8 @@ use crate::tools::output::OutputArguments;
 use crate::tools::temporary::TemporaryDir;
 use crate::tools::terminal;
 
-/// A server starts a full backup within a second after a gap. `verify` waits for it until the newest segment is this
-/// many seconds old.
+/// A server starts a full backup within a second after a gap in the change log. `decklog backup verify` waits for that
+/// full backup until the newest segment is this many seconds old.
 const GRACE_SECONDS: i64 = 10;
 /// How many times a timeline is checked before giving up, if a running server keeps pruning everything that was listed.
 const ATTEMPTS: usize = 4;
@@ -44,7 +44,8 @@ pub(super) fn run(backup: &OpenBackup, output: OutputArguments) -> Result<(), Er
     printer.finish(faults)
 }
 
-/// Verifies one timeline, listing it again if it was pruned during the check. Returns the number of faults.
+/// Verifies one timeline, and starts over with a new listing if a server prunes it meanwhile. Returns the number of
+/// faults.
 fn verify(backup: &OpenBackup, listed: &Timeline, emit: &dyn Fn(BackupFinding<'_>)) -> Result<usize, Error> {
     let mut relisted = wait_for_full_backup(backup, listed)?;
     for _ in 0..ATTEMPTS {
@@ -123,8 +124,8 @@ impl<'a> TimelineCheck<'a> {
         Ok(())
     }
 
-    /// Replays the segments from `full_backup` to the `next` full backup and compares the result with its hash. Without
-    /// `next`, replays to the end of the span.
+    /// Replays the segments from `full_backup` to the `next` full backup, and compares the result with the hash
+    /// recorded in `next`. Without `next`, replays to the end of `span`, the unbroken range of restore points.
     fn check_change_log(
         &mut self,
         archive: &Archive,
@@ -198,8 +199,8 @@ impl<'a> TimelineCheck<'a> {
         Ok(true)
     }
 
-    /// Returns `error` as a defect to report, or `None` if `full_backup` has been pruned since the listing, which
-    /// explains it. An error that is not an object defect aborts the check.
+    /// Returns `error` as a defect to report, or `None` if it is explained by a server having pruned `full_backup`
+    /// since it was listed. An error that is not a defect of a single object aborts the verification.
     fn unless_pruned(
         &mut self,
         full_backup: &FullBackup,

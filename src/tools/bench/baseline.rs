@@ -30,7 +30,7 @@ pub struct Baseline {
 /// The result of comparing new instruction counts with the baseline.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// The report, with one line for each case.
+    /// The text of the comparison with the baseline, with one line for each benchmark case.
     pub lines: Vec<String>,
     /// The number of cases that cost too much, or that are missing from either the baseline or the new counts.
     pub failures: usize,
@@ -127,7 +127,7 @@ fn exceeds_tolerance(now: u64, before: u64) -> bool {
     u128::from(now) * 100 > u128::from(before) * (100 + TOLERANCE_PERCENT)
 }
 
-/// Returns the report line for one case, and whether the case fails.
+/// Compares one benchmark case with its baseline. Returns the line to print, and whether the case fails.
 fn compare_case(case: &str, before: u64, now: u64) -> (String, bool) {
     let percent = (now as f64 / before as f64 - 1.0) * 100.0;
     let line = format!("{case}: {now} instructions, baseline {before}, {percent:+.1} %");

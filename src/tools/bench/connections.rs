@@ -58,8 +58,8 @@ impl TargetServers {
     /// # Errors
     /// When a server cannot be reached, or refuses the login.
     pub async fn connect(&self, count: usize) -> Result<Vec<Client>, Error> {
-        // Connect with a regular channel first, because it detects a server that does not speak gRPC and suggests a
-        // fix.
+        // Connect with the other tools' gRPC channel first. Unlike the benchmark's own client, it detects a server that
+        // does not speak gRPC and suggests a fix.
         let (mut targets, mut first) = (Vec::new(), None);
         for endpoint in self.endpoints.iter().take(count) {
             let target = self.channel.target(endpoint)?;

@@ -51,7 +51,8 @@ impl UsageCounters {
     pub fn since(&self, before: &Self) -> Usage {
         let mut total = Usage::default();
         self.by_thread_since(before).values().for_each(|usage| total.add(usage));
-        // Subtract one tick, because each reading is rounded down and the difference could be too high.
+        // Subtract one clock tick, because each reading of the CPU time is rounded down and the difference could be too
+        // high.
         let ticks = self.cpu.saturating_sub(before.cpu).saturating_sub(TICK);
         Usage { cpu: total.cpu.max(ticks), ..total }
     }

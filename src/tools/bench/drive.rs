@@ -43,7 +43,7 @@ pub struct LoadRun {
     started_at: Instant,
     /// With `--rate`, the number of the next operation to schedule.
     next_operation: AtomicU64,
-    /// The number of the next key that the fill writes.
+    /// The number of the next key to write while the store is filled before the measurement.
     next_key: AtomicU64,
 }
 

@@ -136,7 +136,7 @@ pub struct KubeReport {
 }
 
 impl KubeReport {
-    /// Returns the number of successful requests in the steady phase.
+    /// Returns the number of successful requests in the steady phase, which simulates normal cluster operation.
     pub fn operations(&self) -> u64 {
         self.phases.iter().filter(|phase| phase.name == "steady").map(Phase::operations).sum()
     }
@@ -160,7 +160,7 @@ impl KubeReport {
 }
 
 /// # Errors
-/// When the server cannot be reached, has foreign keys, or a list or a watch fails.
+/// When the server cannot be reached, holds keys that `decklog bench` did not write, or a list or a watch fails.
 pub async fn drive(
     options: &KubeOptions,
     servers: &TargetServers,
@@ -173,13 +173,14 @@ pub async fn drive(
     let (started, informers) = start("start", options, servers, clock).await?;
     let mut phases = vec![filled, started, steady(options, servers, clock, informers).await?];
     if options.profile.is_none() {
-        // The steady phase has closed its watches and their connections, as an API server does when it stops.
+        // Simulate an API server's restart. The preceding phase has closed its watches and their connections, as an API
+        // server does when it stops.
         phases.push(start("restart", options, servers, clock).await?.0);
     }
     Ok(KubeReport { options: options.clone(), phases })
 }
 
-/// Creates the objects that exist before the steady phase.
+/// Creates the Kubernetes objects that must exist before the simulation of normal cluster operation starts.
 async fn fill(
     options: &KubeOptions,
     servers: &TargetServers,
@@ -256,7 +257,8 @@ async fn steady(
         };
         Ok::<_, tonic::Status>((cluster::register_nodes(options, &callers).await, running))
     };
-    // Discard samples during the preparation. Nothing else reads the sample queue yet, so it would fill up and block.
+    // Discard latency samples while the nodes and pods are prepared. Nothing else reads the sample queue yet, so it
+    // would fill up and block.
     let objects = tokio::select! {
         objects = prepare => objects?,
         _ = phase::collect(&mut received, None, None) => unreachable!("this function has a sender"),
@@ -268,7 +270,7 @@ async fn steady(
         log
     });
     cluster::spawn(options, callers, objects, &mut tasks);
-    // Discard the samples of the warm-up.
+    // Discard the latency samples of the warm-up.
     phase::collect(&mut received, Some(Duration::from_secs_f64(options.warm_up)), None).await;
     let time = Some(Duration::from_secs_f64(options.seconds));
     Ok(phase::measure("steady", &options.pids, received, time, compactions.as_deref()).await)

@@ -155,7 +155,8 @@ async fn put_watched(
             () = &mut stopped => return tally,
             permits = window.acquire_many(events_per_put) => permits,
         };
-        // The watchers give back one permit for each event that they receive.
+        // A put consumes one permit for each event that it causes. The watchers give back one permit for each event
+        // that they receive.
         permits.expect("the semaphore is never closed").forget();
         let (path, message) = requests.next();
         let put = async { (shared.due().await, client.unary(path, message).await) };

@@ -232,7 +232,7 @@ impl Results {
     }
 }
 
-/// Prints the verdict of a failed check, and returns an exit with the code `FAILED`, even if standard output is closed.
+/// Prints the result of a failed `check` command, and returns an exit with code 1, even if standard output is closed.
 fn failed(verdict: String) -> Exit {
     print(verdict).err().unwrap_or(Exit::quiet(FAILED)).with_code(FAILED)
 }

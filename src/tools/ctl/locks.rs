@@ -124,8 +124,8 @@ impl Claim {
         drop(leases::renew(&self.client, self.lease, self.ttl, |_| Ok(())).await);
     }
 
-    /// Joins the queue, and waits until all older keys have been deleted. Returns the response to a read of this
-    /// claim's key.
+    /// Joins the queue for the lock or election, and waits until all older keys in it have been deleted. Returns the
+    /// response to a read of this process's own key.
     async fn acquire(&self, value: Bytes) -> CtlResult<RangeResponse> {
         let put = PutRequest { key: self.key.clone(), value, lease: self.lease, ..PutRequest::default() };
         let created = self.client.call(put).await?.header.unwrap_or_default().revision;
@@ -179,7 +179,8 @@ fn queue_range(name: &OsStr) -> (Bytes, Bytes) {
     prefix_range([name.as_bytes(), b"/"].concat().into())
 }
 
-/// Returns a request for the oldest key in the queue (`Ascend`) or the newest (`Descend`).
+/// Returns a request for the oldest key (`Ascend`) or the newest key (`Descend`) among the contenders for a lock or an
+/// election.
 fn first_key_request(queue: &(Bytes, Bytes), order: SortOrder) -> RangeRequest {
     let ((key, range_end), sort_target) = (queue.clone(), SortTarget::Create.into());
     RangeRequest {

@@ -58,8 +58,9 @@ pub(super) fn unreachable(
                 .push(Finding::skipped("A standby does not accept logins.", "Add a voter to --endpoints."));
             return Some(());
         }
-        // The `standby` check reports the unmet requirement. An example is authentication, because a standby cannot
-        // verify etcd's tokens.
+        // This standby (a permanent learner) follows an etcd cluster that does not meet its requirements, which the
+        // `standby` check reports. An example is a cluster with authentication, because a standby cannot verify etcd's
+        // tokens.
         Err(Failure::Call(_)) if server.unmet_requirement().is_some() => return None,
         Err(_) if waits_for_leader(server, cluster) || is_out_of_reach(server, cluster) => {
             return None;
@@ -257,8 +258,8 @@ fn missing_member_finding(member: &pb::Member, cluster: &ClusterState) -> Option
         );
         return Some(("unreachable", Finding::skipped(text, "Add its address to --endpoints.")));
     }
-    // Without quorum, the suggested `member remove` would fail. The surviving members' `quorum` finding already
-    // mentions a voter that has never started.
+    // Without quorum, do not report a member that has never started, because the suggested `member remove` would fail.
+    // The surviving members' `quorum` finding already mentions such a voter.
     let mut voters =
         cluster.servers.iter().filter_map(Server::state).filter(|state| !state.status.is_learner);
     if voters.all(|state| state.read.is_err()) {
@@ -332,7 +333,7 @@ fn check_peer_links(cluster: &ClusterState, report: &mut Report) {
     }
 }
 
-/// Checks whether both samples show that `server` has no peer connection to the member with this ID.
+/// Checks whether both samples of its metrics show that `server` has no peer connection to the member with this ID.
 fn lacks_link(server: &Server, member: u64) -> bool {
     let id = format!("{member:x}");
     [&server.first, &server.last].iter().all(|sample| {

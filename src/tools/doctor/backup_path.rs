@@ -4,7 +4,8 @@
 use super::cluster_state::Server;
 use super::report::Finding;
 
-/// Returns a warning if `--backup-to` includes shell syntax. Earlier releases lack the metric, and get no warning.
+/// Returns a warning if the member's metrics show that `--backup-to` includes unexpanded shell syntax. Earlier releases
+/// do not report this, and get no warning.
 pub(super) fn finding(server: &Server) -> Option<Finding> {
     (server.metric("decklog_backup_path_has_shell_syntax")? > 0.0).then(|| {
         Finding::warning(

@@ -111,8 +111,8 @@ fn split_evidence(one: &Server, other: &Server, cluster: &ClusterState) -> Optio
     if ids[0] != ids[1] {
         return Some(format!("belong to different clusters, {:x} and {:x}", ids[0], ids[1]));
     }
-    // A diverged standby is not a split brain: the voters and their clients are unaffected, and the `standby` check
-    // reports it.
+    // A standby (a permanent learner) whose data has diverged is not a split brain: the voters and their clients are
+    // unaffected, and the `standby` check reports it.
     if one.standby_health().is_some_and(|health| health.has_diverged) {
         return None;
     }
@@ -194,8 +194,8 @@ fn names_by_hash(cluster: &ClusterState) -> BTreeMap<String, BTreeSet<String>> {
     names_by(cluster, |server| Some(format!("hash {}", hashes?.get(&server.url)?.value)))
 }
 
-/// Groups the member names by server and version, such as "etcd 3.5.21". If any member runs etcd, standbys are omitted,
-/// because a Decklog standby of an etcd cluster does not indicate an unfinished migration.
+/// Groups the member names by server and version, such as "etcd 3.5.21". If any member runs etcd, standbys (permanent
+/// learners) are omitted, because a Decklog standby of an etcd cluster does not indicate an unfinished migration.
 fn names_by_version(cluster: &ClusterState) -> BTreeMap<String, BTreeSet<String>> {
     let has_etcd = cluster.servers.iter().any(Server::is_etcd);
     names_by(cluster, |server| {

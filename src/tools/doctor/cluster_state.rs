@@ -46,7 +46,8 @@ pub(super) struct Server {
     /// Two shell commands that save a snapshot and run `decklog du` on it. They are suggested for etcd, which cannot
     /// report its usage.
     pub du_by_snapshot: [String; 2],
-    /// A standby's data hash, fetched with `--hash`. If the voters returned hashes, it is for the same revision.
+    /// The data hash of a standby (a permanent learner), fetched with `--hash`. If the voters returned hashes, it is
+    /// for the same revision.
     pub standby_hash: Option<DataHash>,
 }
 
@@ -92,8 +93,8 @@ impl Server {
         self.state().filter(|state| state.read.is_ok())
     }
 
-    /// Checks whether this server is a standby, according to the member list or its metrics. A standby does not return
-    /// the member list, so only its metrics identify it if no voter responded.
+    /// Checks whether this server is a standby (a permanent learner), according to the member list or its metrics. A
+    /// standby does not return the member list, so only its metrics identify it if no voter responded.
     pub fn is_standby(&self) -> bool {
         self.member.as_ref().is_some_and(pb::Member::is_standby) || self.standby_health().is_some()
     }
@@ -102,7 +103,8 @@ impl Server {
         StandbyHealth::from_metrics(self.metrics()?)
     }
 
-    /// Returns the requirement for standbys that this standby's etcd cluster fails to meet, as reported by `/readyz`.
+    /// If this server is a standby (a permanent learner) of an etcd cluster that does not meet the requirements for
+    /// one, returns the reason that `/readyz` gives.
     pub fn unmet_requirement(&self) -> Option<&str> {
         self.last.not_ready.as_ref()?.reason_of("standby")
     }
@@ -124,8 +126,8 @@ impl Server {
         self.metrics()?.sum(name)
     }
 
-    /// Returns how much a counter grew between the two samples. A missing counter counts as zero, because one with
-    /// labels appears only after its first increment.
+    /// Returns how much a counter grew between the doctor's two samples of this server's metrics. A missing counter
+    /// counts as zero, because one with labels appears only after its first increment.
     pub fn increase(&self, name: &'static str) -> Option<f64> {
         Some(self.metrics()?.sum(name).unwrap_or(0.0) - self.first.metrics.as_ref()?.sum(name).unwrap_or(0.0))
     }

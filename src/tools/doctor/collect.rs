@@ -27,14 +27,15 @@ use crate::wire::usage::SpaceRequest;
 
 /// The most advertised client URLs that are sampled. Members whose URLs exceed this limit are reported as skipped.
 const MAX_ADVERTISED_URLS: usize = 64;
-/// Timeout for the reads that run during the pause between the two samples.
+/// Timeout for the tests for stale reads and anonymous access, which run during the pause between the two samples of
+/// each server.
 const PAUSE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 const USAGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many rounds of linearizable reads look for a stale read. Two consecutive rounds without a burst of writes
 /// between them are enough to find one.
 const READ_ROUNDS: usize = 20;
 
-/// A server's probe (its address and client), with the first sample that it took.
+/// The address and client for sampling a server, with the first sample of its status and metrics.
 type SampledProbe = (Probe, Sample);
 
 pub(super) async fn collect_state(arguments: &Arguments) -> Result<ClusterState, Error> {
@@ -75,8 +76,8 @@ pub(super) async fn collect_state(arguments: &Arguments) -> Result<ClusterState,
                 Some(id) => members.get(&id),
                 None => members.values().find(|member| member.client_ur_ls.iter().any(is_here)),
             };
-            // A URL that returned no status may serve only metrics, so the suggested snapshot command uses the first
-            // endpoint instead.
+            // Choose the URL for the `snapshot save` command that a finding may suggest. A URL that returned no status
+            // may serve only metrics, so use the first endpoint in that case.
             let source = if last.state.is_ok() { &probe.url } else { &endpoints[0] };
             Server {
                 url: probe.url.clone(),

@@ -1,4 +1,4 @@
-//! Formats the report for its output device: wraps text to the terminal's width, and adds colour.
+//! Formats the report of `decklog doctor` for its output device: wraps text to the terminal's width, and adds colour.
 
 use std::io::{self, IsTerminal};
 

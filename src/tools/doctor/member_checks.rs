@@ -40,11 +40,11 @@ const UNHEALTHY_SYMPTOMS: [&str; 4] = ["unreachable", "quorum", "lag", "disk"];
 
 const DAY_SECONDS: f64 = 86_400.0;
 const CERTIFICATE_DAYS: f64 = 14.0;
-/// With fewer WAL fsyncs than this between the two samples, the `disk` check evaluates the member's whole uptime
-/// instead.
+/// With fewer WAL fsyncs than this between the doctor's two samples of a member's metrics, the `disk` check evaluates
+/// the member's whole uptime instead.
 const MIN_FLUSHES: f64 = 100.0;
-/// The fewest slow WAL fsyncs that cause a finding, so that one latency spike does not. The corresponding alert instead
-/// waits ten minutes before it fires.
+/// The fewest slow WAL fsyncs that cause a finding, so that one latency spike does not. The corresponding Prometheus
+/// alert instead waits ten minutes before it fires.
 const MIN_SLOW_FLUSHES: f64 = 10.0;
 
 pub(super) fn check(server: &Server, cluster: &ClusterState, report: &mut Report) {
@@ -156,8 +156,8 @@ fn disk(server: &Server, _: &ClusterState, findings: &mut Vec<Finding>) -> Optio
     Some(())
 }
 
-/// Returns the total number of WAL fsyncs, and the number that took over 16 ms. The alert's threshold is 10 ms, but the
-/// histogram has no such bucket, so the next larger one is used.
+/// Returns the total number of WAL fsyncs, and the number that took over 16 ms. The Prometheus alert for slow fsyncs
+/// has a threshold of 10 ms, but the histogram has no such bucket, so the next larger one is used.
 fn flush_counts(metrics: &Scrape) -> Option<(f64, f64)> {
     let all = metrics.sum("etcd_disk_wal_fsync_duration_seconds_count")?;
     let mut buckets = metrics.series("etcd_disk_wal_fsync_duration_seconds_bucket");
@@ -259,8 +259,8 @@ fn backup(server: &Server, cluster: &ClusterState, findings: &mut Vec<Finding>) 
     findings.extend(super::backup_path::finding(server));
     let remedy =
         "The member's logs show the cause. Check the backup target, then run `decklog backup verify`.";
-    // Use the newest save by any member, because a member that cannot reach the backup target does not learn that
-    // another member has saved its writes.
+    // Use the time of the latest write to the backup by any member. A member that cannot reach the backup target does
+    // not learn that another member has backed up its writes.
     let saves =
         cluster.servers.iter().filter_map(|any| any.metric("decklog_backup_last_save_timestamp_seconds"));
     let is_saving = unix_seconds(cluster.now) - saves.fold(0.0, f64::max) < 120.0;
@@ -284,7 +284,7 @@ fn memory(server: &Server, _: &ClusterState, findings: &mut Vec<Finding>) -> Opt
     if server.is_etcd() {
         return Some(());
     }
-    // Skip the check on releases without this metric, because they also lack the memory pressure counters.
+    // Skip the `memory` check on releases without this metric, because they also lack the memory pressure counters.
     server.metric("decklog_memory_limit_bytes")?;
     let remedy = "Find the client with `decklog top`. For memory requirements, see docs/sizing.md.";
     let seconds = server.last.taken.duration_since(server.first.taken).as_secs_f64();

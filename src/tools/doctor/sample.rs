@@ -15,11 +15,11 @@ use crate::tools::scrape::Scrape;
 use crate::wire::console::{PrefixQuotasRequest, PrefixQuotasResponse};
 use crate::wire::etcdserverpb as pb;
 
-/// Timeout for one sample. A doctor run has three rounds of samples and one pause, which together must stay below 30
-/// seconds.
+/// Timeout for fetching one server's status and metrics (one sample). A doctor run has three rounds of samples and one
+/// pause, which together must stay below 30 seconds.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(7);
-/// The part of `SAMPLE_TIMEOUT` that is reserved for a plain connection attempt, which distinguishes a hung server from
-/// an unreachable host.
+/// The part of each sample's timeout that is reserved for a plain connection attempt, which distinguishes a hung server
+/// from an unreachable host.
 const PORT_CHECK_TIME: Duration = Duration::from_secs(1);
 const MAX_PAGE_BYTES: usize = 16 << 20;
 /// The most prefix quotas that a member returns in one response.
@@ -31,8 +31,8 @@ pub(super) struct Sample {
     pub taken: Instant,
     pub state: Result<MemberState, Failure>,
     pub metrics: Option<Scrape>,
-    /// The failed checks from `/readyz`. Fetched only if the metrics show that the member has no leader or is a
-    /// standby.
+    /// The failed checks from `/readyz`. Fetched only if the metrics show that the member has no leader or is a standby
+    /// (a permanent learner).
     pub not_ready: Option<NotReady>,
     /// When the TLS certificate that the server presented expires.
     pub certificate_expiry: Option<SystemTime>,
@@ -139,8 +139,8 @@ impl Probe {
         })
     }
 
-    /// Fetches `/metrics`, and also `/readyz` if the member is a standby or has no leader. Neither page requires a
-    /// login, which would fail on such a member.
+    /// Fetches `/metrics`, and also `/readyz` if the member is a standby (a permanent learner) or has no leader.
+    /// Neither page requires a login, which would fail on such a member.
     async fn fetch_http_pages(
         &self,
         options: &ChannelOptions,
@@ -176,8 +176,8 @@ impl Sample {
         self.state.is_err() && refuses > Some(0.0)
     }
 
-    /// Checks whether the member may be starting or unhealthy, so that `/readyz` could give the reason. A starting
-    /// member has metrics without a member ID.
+    /// Checks whether the member may be starting or unhealthy, in which case `/readyz` could say why it does not serve.
+    /// A starting member has metrics without a member ID.
     fn may_not_serve(&self) -> bool {
         matches!(self.state, Err(Failure::Connection(_) | Failure::Silent))
             || self.is_unhealthy()

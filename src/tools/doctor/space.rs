@@ -53,7 +53,7 @@ impl StoreBytes {
     }
 }
 
-/// Returns the server that is closest to its quota, if it uses more than `NEARLY_FULL` of the quota.
+/// Returns the server that is closest to its quota, if it uses more than 80 % of the quota.
 pub(super) fn fullest(servers: &[Server]) -> Option<&Server> {
     let fractions = servers.iter().filter_map(|server| Some((server, StoreBytes::of(server)?.fraction())));
     let full = fractions.filter(|(_, fraction)| *fraction > NEARLY_FULL);
@@ -114,8 +114,8 @@ fn full_store(
     Some(())
 }
 
-/// Diagnoses the fullest store, if it is nearly full. Returns the check name (`space` or `history`), the text and the
-/// remedy.
+/// Diagnoses the fullest store, if it is nearly full. Returns the check name (`space` or `history`), a description of
+/// the problem, and its remedy.
 fn diagnosis(cluster: &ClusterState) -> Option<(&'static str, String, String)> {
     let server = fullest(&cluster.servers)?;
     let bytes = StoreBytes::of(server)?;
@@ -132,7 +132,8 @@ fn diagnosis(cluster: &ClusterState) -> Option<(&'static str, String, String)> {
     );
     if bytes.used / bytes.quota <= NEARLY_FULL {
         let text = format!("{full}, but only {} is in use.", size(bytes.used as u64));
-        // The file may have grown beyond the real quota, so the part in use may still be too large.
+        // If the quota is unknown, the file size stands in for it. The file may have grown beyond the real quota, so
+        // the data may still be too large after a defragmentation.
         let more = if bytes.is_quota_assumed {
             format!(" If that frees too little, {compact}")
         } else {
@@ -140,8 +141,8 @@ fn diagnosis(cluster: &ClusterState) -> Option<(&'static str, String, String)> {
         };
         return Some(("space", text, format!("Run {DEFRAG}.{more}")));
     }
-    // The usage covers only keys that the user may read. Rely on it only if it explains more than half of the bytes in
-    // use.
+    // The reported live and history bytes cover only keys that the user may read. Rely on them only if they explain
+    // more than half of the store's bytes in use.
     let usage =
         server.usage.as_ref().map(|all| (all.live_bytes.unsigned_abs(), all.history_bytes.unsigned_abs()));
     let Some((live, history)) =
@@ -216,7 +217,8 @@ fn full_prefixes(server: &Server, cluster: &ClusterState) -> Option<Finding> {
 /// Warns if the members have different prefix quotas. Each member checks only its own clients' writes, so a quota is
 /// effective only if all members have it.
 pub(super) fn compare_quotas(cluster: &ClusterState, report: &mut Report) {
-    // Prefixes that match a `*` rule come and go, so a difference counts only if both samples show it.
+    // Prefixes that match a `*` rule come and go, so a difference between members' quotas counts only if both samples
+    // of the members show it.
     let has = |server: &Server, wanted: Rule| {
         [&server.first, &server.last].map(|sample| {
             let response = sample.state.as_ref().ok()?.quotas.as_ref()?;

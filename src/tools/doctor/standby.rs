@@ -1,17 +1,17 @@
-//! The `standby` check, and the summary line for each standby. A standby advertises no client URL, so it is sampled
-//! only if the user passes it in `--endpoints`. For a standby, a limit on its lag replaces the `quorum` and `lag`
-//! checks, because no client or commit waits for it.
+//! The `standby` check, and the summary line for each standby (a permanent learner). A standby advertises no client
+//! URL, so it is sampled only if the user passes it in `--endpoints`. For a standby, a limit on its lag replaces the
+//! `quorum` and `lag` checks, because no client or commit waits for it.
 
 use super::cluster_state::{ClusterState, Server, name_of};
 use super::report::Finding;
 use super::sample::Failure;
 use crate::tools::standby::DIVERGED_REMEDY;
 
-/// The threshold of the standby lag alert in `deploy/alerts.yaml`.
+/// The most that a standby (a permanent learner) may lag. It equals the threshold of the alert in `deploy/alerts.yaml`.
 const MAX_LAG_SECONDS: f64 = 30.0;
 
-/// Returns the text about each standby for the report's summary. Each sentence starts with a space, so that it can be
-/// appended.
+/// Returns the text about each standby (permanent learner) for the summary of the doctor's report. Each sentence starts
+/// with a space, so that it can be appended.
 pub(super) fn summary(cluster: &ClusterState) -> String {
     let sampled = cluster.servers.iter().filter(|server| server.is_standby()).map(|server| {
         let lag = server.standby_health().map(|it| format!(", with a lag of {:.3} s", it.lag_seconds));
@@ -32,7 +32,8 @@ pub(super) fn check(server: &Server, cluster: &ClusterState, findings: &mut Vec<
         return Some(());
     }
     if let Some(reason) = server.unmet_requirement() {
-        // If the standby is not serving, the `unreachable` check already quotes the unmet requirement.
+        // If the standby is not serving, the `unreachable` check already says which requirement for standbys the
+        // cluster fails to meet.
         if !matches!(server.last.state, Err(Failure::NotServing(_))) {
             let text = format!("The standby cannot back up the cluster completely: {reason}.");
             findings.push(Finding::problem(text, "See \"Requirements\" in docs/standby-etcd.md."));

@@ -17,8 +17,8 @@ const MEBIBYTE: u64 = 1 << 20;
 const MAX_V2_LIST_BYTES: usize = 16 << 20;
 /// After an export, etcd's database must fit into this percentage of the quota, because further writes make it grow.
 const QUOTA_PERCENT: u64 = 90;
-/// An upper bound on the size of etcd's database relative to Decklog's data. The overhead is page headers and partly
-/// filled pages.
+/// The largest factor by which etcd's database can exceed the size of Decklog's data. The overhead is page headers and
+/// partly filled pages.
 const MAX_GROWTH: u64 = 5;
 /// Decklog reports the size of its store, which may not yet include this many bytes of recent writes.
 const MAX_UNSTORED_BYTES: u64 = 64 * MEBIBYTE;

@@ -13,8 +13,8 @@ impl MigrationState {
         self.states().any(|state| state.decklog.is_none() && state.status.db_size_in_use > CHEAP_BYTES)
     }
 
-    /// Hashes the data of the voters and standbys at one revision, and stores the hashes. Returns a problem if the
-    /// voters' hashes differ or cannot be compared.
+    /// Hashes the data of the voters and standbys (permanent learners) at one revision, and stores the hashes. Returns
+    /// a problem if the voters' hashes differ or cannot be compared.
     pub async fn compare_data(&mut self) -> Result<Option<String>, Error> {
         let states = self.members.iter_mut().filter_map(|member| member.state.as_mut().ok());
         let mut voters: Vec<_> = states.filter(|state| !state.status.is_learner).collect();

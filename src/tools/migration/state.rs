@@ -20,9 +20,9 @@ use crate::wire::moving::MoveStatusResponse;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct MigrationState {
-    /// The members other than standbys. Empty if the only endpoint is a standby.
+    /// The members other than standbys (permanent learners). Empty if the only endpoint is a standby.
     pub members: Vec<PolledMember>,
-    /// The standbys, which are shown in the output but never block a migration.
+    /// The standbys (permanent learners), which are shown in the output but never block a migration.
     pub standbys: Vec<PolledMember>,
     pub has_authentication: bool,
 }
@@ -61,8 +61,8 @@ impl MigrationState {
         };
         let has_authentication = match client.call(pb::AuthStatusRequest {}).await {
             Ok(status) => status.enabled,
-            // etcd 3.4 lacks `AuthStatus`. The result does not matter there, because that version cannot run in a mixed
-            // cluster.
+            // etcd 3.4 lacks `AuthStatus`. The result does not matter there, because that version cannot share a
+            // cluster with Decklog members.
             Err(Error::Refused(status)) if status.code() == Code::Unimplemented => false,
             Err(error) => return Err(error),
         };
@@ -89,8 +89,8 @@ impl MigrationState {
         Ok(migration)
     }
 
-    /// Polls an endpoint that is a standby. A standby does not return the member list, so the result contains only the
-    /// standby itself.
+    /// Polls an endpoint that is a standby (a permanent learner). A standby does not return the member list, so the
+    /// result contains only the standby itself.
     async fn poll_standby(client: &EtcdClient) -> Option<Self> {
         let mut state = MemberState::new(MemberResponse::fetch(client.clone()).await.ok()?);
         state.standby_health = Some(StandbyHealth::fetch(client).await?);
@@ -110,15 +110,15 @@ impl MigrationState {
         self.members.iter().chain(&self.standbys)
     }
 
-    /// Checks whether a standby reports that it has diverged, or has a hash that no voter has. Returns `None` if
-    /// neither its metrics nor the hashes are available.
+    /// Checks whether a standby (a permanent learner) reports that its data has diverged, or has a data hash that no
+    /// voter has. Returns `None` if neither its metrics nor the hashes are available.
     pub fn has_diverged(&self, standby: &MemberState) -> Option<bool> {
         let voters: Vec<_> = self.states().filter_map(|state| state.hash).collect();
         let differs = standby.hash.filter(|_| !voters.is_empty()).map(|hash| !voters.contains(&hash));
         differs.max(standby.standby_health.map(|health| health.has_diverged))
     }
 
-    /// Returns one line for each standby, with its lag or its problem.
+    /// Returns one line for each standby (permanent learner), with its lag or its problem.
     pub fn describe_standbys(&self) -> String {
         let describe = |PolledMember { name, state, .. }: &PolledMember| match state {
             Err(_) => {
@@ -151,8 +151,8 @@ impl MigrationState {
         self.members.iter().filter(|member| !member.is_learner).count()
     }
 
-    /// Returns the etcd cluster version that each Decklog member uses in mixed mode. The version is empty once the
-    /// migration is finalized.
+    /// Returns the etcd cluster version that each Decklog member uses while the cluster allows etcd members. The
+    /// version is empty once the migration is finalized.
     pub fn mixed_versions(&self) -> impl Iterator<Item = &str> {
         self.states().filter_map(|state| Some(state.decklog.as_ref()?.mixed.as_str()))
     }

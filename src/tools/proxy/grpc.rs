@@ -69,8 +69,9 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 async fn start(flags: Flags) -> Result<Infallible, Error> {
     super::start_logging(if flags.debug { "debug" } else { "info" })?;
     flags.refuse_unsupported()?;
-    // `watched` only detects changed files. Connections use the separately loaded `options`, so that a changed
-    // certificate is never used before it has been checked for a Common Name.
+    // Load the TLS files twice. `watched` only detects changed files, and connections use `options`. A changed
+    // certificate is thus never used before the proxy has checked that it has no Common Name, which members would take
+    // as a user name.
     let (watched, options) = (flags.member_options()?, flags.member_options()?);
     let listener = Listener::open("--listen-addr", &flags.members.listen_addr).await?;
     let endpoints =
@@ -187,8 +188,8 @@ async fn accept_calls(
     };
     tokio::select! {
         biased;
-        // Check `must_close` first. Otherwise the broken call's stream reset could be sent, and the client would
-        // mistake it for a cancellation.
+        // Check first whether a call that broke in mid-message requires closing the connection. Otherwise that call's
+        // stream reset could be sent, and the client would mistake it for a cancellation.
         () = link.must_close.notified() => Ok(()),
         ended = calls => ended,
         () = link::until_ping_timeout(pings, times, || true) => Ok(()),

@@ -29,12 +29,12 @@ struct LatestChange {
 #[derive(Default)]
 pub(super) struct KeyLedger {
     keys: BTreeMap<Bytes, LatestChange>,
-    /// The revision before which changes to unknown keys may be missing. A key that was last written before it is
-    /// unproven.
+    /// The revision before which changes to unknown keys may be missing. A key that was last written before it may
+    /// therefore be outdated.
     unknown_before: Option<FullRevision>,
-    /// The keys that skipped WAL commands may have created.
+    /// The keys that may have been created by WAL commands that the rescue could not replay.
     created: BTreeSet<Bytes>,
-    /// The leases that skipped WAL commands may have revoked.
+    /// The leases that may have been revoked by WAL commands that the rescue could not replay.
     revoked: BTreeSet<i64>,
     has_unproven_leases: bool,
     has_unproven_users: bool,
@@ -109,7 +109,8 @@ impl KeyLedger {
         }
     }
 
-    /// Classifies each key as lost, unproven or proven, and adds the results to `report`.
+    /// Classifies each key as lost, possibly outdated (unproven) or proven to be up to date, and adds the results to
+    /// `report`.
     pub fn classify_keys(&self, report: &mut RescueReport) {
         report.lost_keys.extend(self.created.iter().cloned());
         for (key, latest) in &self.keys {

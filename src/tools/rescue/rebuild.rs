@@ -79,8 +79,8 @@ impl RebuiltState {
             let empty = Self::new(&scratch.join("store-of-log"), BEGINNING, initial_members.rows())?;
             from_wal.insert(empty).replay_wal(&wal, paths)?;
         }
-        // An outdated copy of the WAL also looks complete. So use the state that was built from the WAL alone only if
-        // the store has no newer revision.
+        // An outdated copy of the WAL can have every entry since bootstrap and still lack the latest ones. So use the
+        // state that was built from the WAL alone only if the store has no newer revision.
         match from_wal.filter(|from_wal| from_wal.revision >= state.revision) {
             Some(from_wal) => {
                 state = from_wal;
@@ -116,8 +116,8 @@ impl RebuiltState {
         Ok((state, report))
     }
 
-    /// Returns the state as the source for a snapshot. If anything was lost, it first deletes the keys that the report
-    /// omits, and marks all history as compacted.
+    /// Returns the rescued state as the source for a snapshot. If anything was lost, it first deletes the keys that
+    /// `report` lists as left out of the snapshot, and marks all history as compacted.
     pub fn into_snapshot(self, report: &RescueReport) -> Result<SnapshotSource, Error> {
         if !report.is_complete() {
             let revision = Revision(self.revision.0 + 1);
@@ -155,8 +155,8 @@ impl RebuiltState {
         Ok(recovered)
     }
 
-    /// Copies the recovered changes to the temporary store, and records them in the ledger. Returns descriptions of the
-    /// corruption found in the store's blocks.
+    /// Copies the recovered changes to the temporary store, and records them in the ledger, which tracks whether each
+    /// key is up to date. Returns descriptions of the corruption found in the store's blocks.
     fn copy_changes(&mut self, recovered: &RecoveredChanges<'_>) -> Result<Vec<String>, Error> {
         let (mut batch, mut bytes, mut last, mut lost_values) = (Vec::new(), 0, FullRevision::default(), 0);
         let damage = recovered.visit(|item| {

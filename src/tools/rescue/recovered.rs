@@ -31,7 +31,8 @@ pub(super) enum Recovered {
 pub(super) struct RecoveredChanges<'a> {
     rows: &'a SalvagedRows,
     logged: &'a LoggedValues,
-    /// Whether to use every change found in the block files, because the store's rows may not list all blocks.
+    /// Whether to use every change found in the block files, because the store's index of blocks (its rows) may not
+    /// list all of them.
     pub scans_all_files: bool,
     /// The revision ranges in which changes are missing, as a map from start to end.
     gaps: BTreeMap<FullRevision, FullRevision>,
@@ -65,8 +66,8 @@ impl<'a> RecoveredChanges<'a> {
         Ok(recovered)
     }
 
-    /// Calls `visit` for each change and gap, in revision order. With `scans_all_files`, changes may repeat. Returns
-    /// descriptions of the corrupt locations.
+    /// Calls `visit` for each change and each range of missing changes, in revision order. If all block files are
+    /// scanned (`scans_all_files`), changes may repeat. Returns descriptions of the corrupt locations.
     pub fn visit(&self, mut visit: impl FnMut(Recovered) -> Result<(), Error>) -> Result<Vec<String>, Error> {
         let mut blocks = SalvagedBlocks::new(self.rows, self.logged);
         if self.scans_all_files {
@@ -139,7 +140,7 @@ fn changes_in(blocks: &mut SalvagedBlocks<'_>) -> impl Iterator<Item = SalvagedC
 /// Returns the changes in revision order, choosing the most complete copy of each.
 ///
 /// Blocks can overlap, because an obsolete block stays in its file for a while. Such a block may refer to large
-/// key-value pairs that the cleaner has since moved into other blocks.
+/// key-value pairs that the store's garbage collection has since moved into other blocks.
 fn best_copies_in(blocks: &mut SalvagedBlocks<'_>) -> impl Iterator<Item = SalvagedChange> {
     let mut pending = BTreeMap::<FullRevision, SalvagedChange>::new();
     let settled = move || {

@@ -15,8 +15,7 @@ pub(super) struct RescueReport {
     /// Descriptions of the corrupt locations. Corruption causes no loss if another file has the same data.
     pub damage: Vec<String>,
     pub losses: Vec<String>,
-    /// Caveats that do not make the snapshot partial, such as limits of the verification that a normal startup also
-    /// has.
+    /// Caveats that do not count as data loss, such as limits of the data verification that a normal startup also has.
     pub warnings: Vec<&'static str>,
     pub proven_keys: usize,
     pub lost_keys: BTreeSet<Bytes>,
@@ -35,7 +34,8 @@ impl RescueReport {
         self.losses.is_empty()
     }
 
-    /// Returns the keys to leave out of the snapshot: the lost keys and, without `--keep-unproven`, the unproven ones.
+    /// Returns the keys to leave out of the snapshot: the lost keys and, without `--keep-unproven`, those that a
+    /// missing write may have changed.
     pub fn omitted_keys(&self) -> impl Iterator<Item = &Bytes> {
         self.lost_keys.iter().chain(self.unproven_keys.iter().filter(|_| !self.keeps_unproven))
     }

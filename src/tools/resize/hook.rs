@@ -22,20 +22,20 @@ use crate::tools::terminal;
 use crate::wire::etcdserverpb::AuthStatusRequest;
 use crate::wire::size::GetSizeRequest;
 
-/// Each check waits for at most `--timeout` divided by this number. With the chart's timeout, that is long enough for a
-/// stale DNS record to expire.
+/// Each of the hook's checks of the running cluster waits for at most `--timeout` divided by this number. With the Helm
+/// chart's timeout, that is long enough for a stale DNS record to expire.
 const CHECK_TIMEOUT_DIVISOR: u32 = 6;
 /// The chart settings that specify where members without data restore from.
 const RESTORE_SOURCES: [&str; 2] = ["source", "backupTarget"];
-/// The value of a `RESTORE_SOURCES` setting if no location is configured.
+/// The value that the Helm chart records for a restore source or backup target that is not configured.
 const NO_SOURCE: &str = "_none";
 
 #[derive(Args)]
 pub(super) struct HookArguments {
     #[arg(long, hide = true, env = "DECKLOG_CHART_WANTED", value_parser = parse_record, conflicts_with = "clear")]
     chart_wanted: Option<ReleaseRecord>,
-    // The record of the installed Helm release. Absent if chart 0.3.0 installed it, because that version wrote no
-    // record.
+    // The chart's description of the installed Helm release. Absent if chart 0.3.0 installed the release, because that
+    // version wrote no description.
     #[arg(long, hide = true, env = "DECKLOG_CHART_INSTALLED", value_parser = parse_record)]
     chart_installed: Option<ReleaseRecord>,
     // The installed release's --initial-cluster. Empty when Argo CD runs the hook before the first installation.
@@ -117,8 +117,8 @@ impl<'a> ChartHook<'a> {
 
     pub(super) async fn run(&self) -> Result<String, Error> {
         match self.check_and_resize().await {
-            // Add the advice about pending rollbacks only under Helm. Argo CD renders every change as revision 1, so
-            // both revisions are equal there.
+            // Explain how to clear a rejected rollback, which Helm leaves pending. This does not apply to Argo CD,
+            // which renders every change as revision 1, so that the installed and desired revisions are equal.
             Err(Error::Hook(refusal)) if ![0, self.desired.revision].contains(&self.installed.revision) => {
                 Err(Error::RefusedChange { refusal, installed: self.installed.revision })
             }
@@ -167,7 +167,7 @@ impl<'a> ChartHook<'a> {
             Err(error) if is_resize => return Err(HookRefusal::Unreachable(error.to_string()).into()),
             Err(error) => return Ok(unchanged_size(&error)),
         };
-        // Send the size even if it is unchanged, because a restored cluster has no desired size.
+        // Send the cluster size even if it is unchanged, because a restored cluster has no desired size.
         match self.resize.resize(&client, limit).await {
             Err(error) if !is_resize => Ok(unchanged_size(&error)),
             result => result,
@@ -206,9 +206,9 @@ impl<'a> ChartHook<'a> {
 
     /// Rejects a rolling restart that would break quorum.
     ///
-    /// Kubernetes restarts the highest pod first and waits for each restarted pod, but ignores lower pods that are
-    /// down. So the first restart is the most dangerous one. A cluster that stays down for the whole check is accepted,
-    /// because it has no quorum to lose, and the change may repair it.
+    /// Kubernetes restarts the pod with the highest ordinal first and waits for each restarted pod, but ignores pods
+    /// with lower ordinals that are down. So the first restart is the most dangerous one. A cluster that stays down for
+    /// the whole check is accepted, because it has no quorum to lose, and the change may repair it.
     async fn check_restarts(&self, mut has_served: bool) -> Result<(), HookRefusal> {
         let (tls, deadline) = (TlsArguments::default().load()?, Instant::now() + self.check_timeout);
         let (lower_pods, tolerated) = (self.size - 1, (self.size - 1) / 2);

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use crate::config::{Url, UrlError};
 use crate::net::{HttpConnection, Target, Tls};
 
-/// The same timeout as the pod's own readiness probe.
+/// The timeout for querying a member's readiness. It equals that of the pod's own readiness probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_PROBE_BYTES: usize = 64 << 10;
 

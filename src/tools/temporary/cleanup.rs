@@ -17,8 +17,8 @@ use crate::tools::terminal;
 
 const SIGNALS: [SignalKind; 4] =
     [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::quit(), SignalKind::terminate()];
-/// How often the removal of a directory is tried. After a signal, the command keeps writing, so new files can appear
-/// during a removal.
+/// How many times the removal of a temporary directory is tried. After a signal, the command keeps writing, so new
+/// files can appear during a removal.
 const REMOVAL_ATTEMPTS: usize = 100;
 
 /// The directories to remove on a signal, or `None` until the signal thread has started. After a signal, that thread

@@ -25,8 +25,8 @@ struct Shared {
 }
 
 /// Listens for a signal that the command handles itself. Commands must use this function instead of tokio's `signal`:
-/// the handlers installed for a password prompt cannot be removed, so after a prompt they exit the process on any of
-/// `EXIT_SIGNALS` that is not registered here.
+/// the handlers installed for a password prompt cannot be removed, so after a prompt they exit the process on SIGINT,
+/// SIGQUIT or SIGTERM, unless that signal is registered here.
 pub(crate) fn handle_signal(kind: SignalKind) -> io::Result<Signal> {
     let listener = signal(kind)?;
     SHARED.lock().handled.push(kind);
@@ -63,8 +63,8 @@ impl Shared {
     }
 }
 
-/// Starts a thread that handles `EXIT_SIGNALS`, and returns once its handlers are installed. A separate thread is
-/// needed because the password prompt blocks the command's thread.
+/// Starts a thread that handles SIGINT, SIGQUIT and SIGTERM, and returns once its handlers are installed. A separate
+/// thread is needed because the password prompt blocks the command's thread.
 fn watch_signals() -> io::Result<()> {
     let (report, installed) = sync_channel(1);
     let watch = move || {
@@ -80,7 +80,8 @@ fn watch_signals() -> io::Result<()> {
         })
     };
     let thread = std::thread::Builder::new().name("signals".to_owned()).spawn(watch)?;
-    // If the thread sent no confirmation, it has exited, and joining it gives the error.
+    // If the signal thread did not confirm that its handlers are installed, it has exited, and joining it gives the
+    // error.
     installed.recv().or_else(|ended| thread.join().unwrap_or_else(|_panic| Err(io::Error::other(ended))))
 }
 

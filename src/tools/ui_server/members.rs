@@ -10,8 +10,8 @@ use crate::tools::standby::StandbyHealth;
 use crate::wire::etcdserverpb::{MemberListRequest, StatusRequest};
 use crate::wire::moving::MoveStatusRequest;
 
-/// Returns a JSON object keyed by member ID. Each value has the fields `status`, `move` and, for a standby, `standby`,
-/// or only `error` if the member could not be queried.
+/// Returns a JSON object keyed by member ID. Each value has the fields `status`, `move` (the migration status) and, for
+/// a permanent learner, `standby` (its health). If the member could not be queried, it has only `error`.
 pub(super) async fn poll_members(client: &EtcdClient, members: &MemberClients) -> Result<Value, Status> {
     let list = client.call(MemberListRequest::default()).await.map_err(status_of)?;
     let mut statuses = Map::new();

@@ -71,7 +71,8 @@ pub(super) async fn respond(
     response(result).map(Body::new)
 }
 
-/// Relays the read-only call that has this gateway path. Fails if the path is not in `READS`.
+/// Relays the read-only call that has this path in etcd's JSON gateway. Fails unless it is one of the reads that the
+/// console may send.
 async fn read(client: &EtcdClient, path: &str, request: &[u8]) -> Result<Value, Status> {
     let known = READS.iter().find(|(known, _)| *known == path);
     let (_, rpc) = known.ok_or_else(|| Status::not_found("the console does not support this request"))?;

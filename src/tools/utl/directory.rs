@@ -70,7 +70,8 @@ fn defragment_store(root: &Path, wal_dir: Option<&Path>, timeout: Duration) -> R
     let mut index = Recovery::default();
     let store: Arc<dyn Store> = Arc::new(open_complete_store(&paths, &mut index)?);
     let swept = sweep(index, &store);
-    // Defragment even if the sweep failed on a full disk, because that may free the space that the next attempt needs.
+    // Defragment even if finishing an earlier compaction failed on a full disk, because that may free the space that
+    // the next attempt needs.
     if matches!(swept, Ok(()) | Err(mvcc::Error::Storage(storage::Error::Full { .. }))) {
         while store.defragment(SLICE_BYTES)? {}
         store.flush()?;

@@ -15,7 +15,7 @@ pub struct Call {
     pub metrics: Metrics,
     pub rpc: Arc<Rpc>,
     pub began: Instant,
-    /// The gRPC code under which the call is counted.
+    /// The gRPC status code under which the call is counted in the metrics.
     code: Code,
     /// Counts the call as in flight, so that a graceful shutdown waits for it. Long-lived calls such as Watch are not
     /// counted.

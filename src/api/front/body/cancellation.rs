@@ -53,7 +53,8 @@ impl Cancellation {
         {
             return Poll::Ready(error.into());
         }
-        // A busy stream never waits and so never reaches `poll_deadline`. Check an already running deadline timer here.
+        // A busy stream never waits, and only a waiting call checks its deadline in `poll_deadline`. So check the
+        // deadline here too, if its timer is already running.
         if self.deadline.as_ref().is_some_and(|deadline| deadline.timer.is_some()) {
             return self.poll_deadline(context);
         }

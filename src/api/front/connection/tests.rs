@@ -125,8 +125,8 @@ async fn keepalive_pings_follow_the_options() {
     }
 }
 
-/// Opens a connection that sends `sent`, and fills all other slots with connections that are never evicted. Returns
-/// whether the first connection is then evicted to admit a new one.
+/// Opens a connection that sends `sent`, and then reaches the connection limit with others that are never evicted.
+/// Returns whether the first connection is then evicted to admit a new one.
 async fn is_evicted(sent: &[u8], responds: bool) -> (bool, TestConnection) {
     let connection_limits = ConnectionLimits::new(1000);
     let mut last_warning = None;

@@ -16,8 +16,8 @@ const NO_ADMINISTRATION: &str =
 const NO_SNAPSHOT: &str = "decklog: a snapshot of this copy would omit authentication data and leases; use \
                            the original file, or decklog restore --to-snapshot";
 
-/// Checks whether a temporary copy may serve a call. `request` is the encoded message of a unary call, or empty for a
-/// stream.
+/// Checks whether a call is allowed on the temporary copy of the data that `decklog open` serves. `request` is the
+/// encoded message of a unary call, or empty for a stream.
 #[cold]
 pub(super) fn check(access: CopyAccess, effect: Effect, request: Bytes) -> Result<(), Status> {
     let lists_alarms = |alarm: AlarmRequest| alarm.action() == AlarmAction::Get;

@@ -180,7 +180,8 @@ impl Dispatcher {
         reply
     }
 
-    /// Acquires memory for a request that is compressed or larger than `TINY_BYTES`, and then reads it.
+    /// Acquires memory for a request that is compressed or too large for the fixed memory charge of an open call, and
+    /// then reads it.
     async fn admit(
         &self,
         row: &RpcRow,

@@ -43,7 +43,7 @@ pub(super) struct Observation {
     has_ended: bool,
 }
 
-/// The parts of a unary request that are known so far.
+/// The method path and the message of a unary request, as far as they are known yet.
 #[derive(Default)]
 pub(super) struct UnaryRequest {
     /// The method's path. `None` for streams and for long-lived calls such as Lock, which are never logged as slow.

@@ -74,8 +74,8 @@ impl LongResponse {
         Ok(std::mem::take(&mut self.text))
     }
 
-    /// Converts one run of fields, or opens or closes one nested message. Returns `false` if nothing could be
-    /// converted.
+    /// Converts one run of consecutive short protobuf fields to JSON, or opens or closes one nested message. Returns
+    /// `false` if nothing could be converted.
     fn step(&mut self, buffer: &mut BytesMut) -> Result<bool, Status> {
         let Some(message) = self.open.last_mut() else { return Ok(false) };
         if message.remaining == 0 {
@@ -132,8 +132,9 @@ impl OpenMessage {
     }
 }
 
-/// Returns the length of the first field plus the following complete elements of the same repeated field that fit
-/// within `SHORT_BYTES`. Returns 0 if the first field is incomplete.
+/// Returns the encoded length of the fields to convert in one step: the first field, plus the following complete
+/// elements of the same repeated field that fit within the size limit `SHORT_BYTES`. Returns 0 if the first field is
+/// incomplete.
 fn length_of_run(bytes: &[u8], first: &FieldHead) -> usize {
     if first.bytes() > bytes.len() {
         return 0;

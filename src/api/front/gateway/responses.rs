@@ -42,7 +42,7 @@ impl JsonResponses {
         json(self.descriptor.clone(), message)
     }
 
-    /// Checks whether the first response message is too long to convert in one step.
+    /// Checks whether the first response message is so long that it must be converted to JSON in chunks.
     ///
     /// # Errors
     /// If the call has failed.

@@ -25,8 +25,8 @@ pub(in crate::api::front) struct RpcRow {
 /// call.
 #[derive(Clone, Copy)]
 pub(in crate::api::front) enum Effect {
-    /// The call changes nothing. Authenticate counts as a read, because its response shows a client that a temporary
-    /// copy needs no password.
+    /// The call changes nothing. Authenticate counts as a read, because its response shows a client that the temporary
+    /// copy of the data served by `decklog open` needs no password.
     Reads,
     /// The call changes keys or leases.
     Writes,

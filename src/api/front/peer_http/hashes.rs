@@ -38,8 +38,8 @@ pub(crate) async fn hash_kv(request: Request<Incoming>, service: &MaintenanceSer
     if request.headers().get(CLUSTER_HEADER).is_some_and(|id| !id.is_empty() && *id != id_header(cluster.0)) {
         return plain(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch\n");
     }
-    // A standby returns no hash, because a single mismatching peer fails etcd's InitialCorruptCheck. Both etcd and
-    // Decklog skip a peer that responds with 404.
+    // A standby (a permanent learner) returns no hash, because a single mismatching peer fails etcd's
+    // InitialCorruptCheck. Both etcd and Decklog skip a peer that responds with 404.
     if service.consensus.progress().is_standby() {
         return plain(
             StatusCode::NOT_FOUND,
@@ -78,7 +78,8 @@ async fn hash_of_keys(revision: i64, service: &MaintenanceService) -> HttpRespon
     let running = RUNNING.acquire().await.expect("the semaphore is never closed");
     let (reader, timer) = (service.reader.clone(), service.metrics.hash_revision_seconds.start_timer());
     let hashing = tokio::task::spawn_blocking(move || {
-        // The blocking task holds the permits, because it keeps running if the caller disconnects.
+        // The blocking task holds the permits that limit concurrent hash requests, because it keeps running if the
+        // caller disconnects.
         let _held = (admitted, running, timer);
         hash(&reader, revision)
     });

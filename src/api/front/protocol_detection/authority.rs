@@ -21,23 +21,24 @@ const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 0x20;
-/// The maximum number of frames and bytes in one header block. h2 accepts less than this, given the limits in
-/// `connection.rs`.
+/// The maximum number of frames and bytes in one HTTP/2 header block. h2 accepts less than this with the header and
+/// frame size limits that `connection.rs` configures.
 const MAX_BLOCK_FRAMES: usize = 16;
 const MAX_BLOCK_BYTES: usize = 512 << 10;
 /// The buffer capacity that an idle connection may retain.
 const MAX_KEPT_BYTES: usize = 8 << 10;
-/// A byte count without a limit. As `AuthorityFilter::checked`, it lets all further bytes pass unchecked.
+/// A byte count without a limit. Used as the offset up to which the HTTP/2 server may read, it lets all further bytes
+/// pass without a check of their `:authority`.
 const UNLIMITED: usize = usize::MAX;
 
 /// Buffers the bytes between an HTTP/2 client and the server, and removes `:authority` fields if the first one is
 /// invalid.
 pub struct AuthorityFilter {
     bytes: Vec<u8>,
-    /// The number of buffered bytes that the server has already read.
+    /// The number of buffered client bytes that the HTTP/2 server has already read.
     read: usize,
-    /// The offset in `bytes` up to which the server may read. It exceeds the buffer's length while a frame that needs
-    /// no check has only partly arrived.
+    /// The offset in the buffer of client bytes up to which the HTTP/2 server may read. It exceeds the buffer's length
+    /// while a frame that needs no `:authority` check has only partly arrived.
     checked: usize,
     /// Whether the connection's first request had an authority that h2 would reject.
     has_invalid_authority: bool,
@@ -62,13 +63,14 @@ impl AuthorityFilter {
         }
     }
 
-    /// Checks whether the server has read the whole buffer, and may read all further bytes directly from the
-    /// connection.
+    /// Checks whether the `:authority` filter is no longer needed: the server has read all buffered bytes, and may read
+    /// all further bytes directly from the connection.
     pub fn is_finished(&self) -> bool {
         self.checked == UNLIMITED && self.read == self.bytes.len()
     }
 
-    /// Copies bytes that the server may read into `buffer`. Returns whether there were any.
+    /// Copies buffered client bytes that need no further `:authority` check into `buffer`. Returns whether there were
+    /// any.
     pub fn read(&mut self, buffer: &mut ReadBuf<'_>) -> bool {
         let ready = &self.bytes[self.read..self.checked.min(self.bytes.len())];
         let length = ready.len().min(buffer.remaining());
@@ -164,7 +166,7 @@ fn without_authority(frames: &[u8], remover: &mut AuthorityRemover) -> Option<(V
     let frames = Frame::split(frames)?;
     let block: Vec<u8> = frames.iter().flat_map(|frame| frame.fragment).copied().collect();
     let (block, authority) = remover.remove(&block)?;
-    // The number of frames stays the same, and no frame becomes longer, because h2 limits both.
+    // Keep the header block's number of frames, and make no frame longer, because h2 limits both.
     let mut rest = block.as_slice();
     for frame in frames {
         let (fragment, tail) = rest.split_at(frame.fragment.len().min(rest.len()));

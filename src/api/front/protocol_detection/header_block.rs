@@ -29,8 +29,8 @@ const NEVER_INDEXED: u8 = 0x10;
 pub struct AuthorityRemover {
     /// How many fields the client has added to its dynamic table.
     added: usize,
-    /// The sequence numbers of the dynamic table entries that were removed from their header blocks, in ascending
-    /// order.
+    /// The positions, in the client's insertion order, of the `:authority` entries that are in its HPACK dynamic table
+    /// but were withheld from the server. Sorted in ascending order.
     removed: VecDeque<usize>,
 }
 

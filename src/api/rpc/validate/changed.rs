@@ -22,7 +22,8 @@ pub struct DeletedKeys {
 
 impl ChangedKeys {
     pub fn merge(&mut self, mut other: Self) {
-        // The smaller set is merged into the larger one, so that few keys move, even with deep nesting.
+        // Merge the smaller set of keys into the larger one, so that few keys move, even with deeply nested
+        // transactions.
         if self.puts.len() < other.puts.len() {
             std::mem::swap(&mut self.puts, &mut other.puts);
         }

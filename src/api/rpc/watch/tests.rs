@@ -1,4 +1,5 @@
-//! Tests of response fragmentation, and of watch streams whose hub and reply queue are driven manually.
+//! Tests of watch response fragmentation and of watch streams. The tests manually drive the hub, which owns all
+//! watchers, and the queue that delivers its responses.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ use crate::wire::MessageDecoder;
 
 /// More requests than a watch stream may have outstanding.
 const REQUESTS: usize = 100;
-/// The long progress interval ensures that the hub's periodic check for closed streams never runs during a test.
+/// Options for the hub, which owns all watchers. The long progress interval ensures that its periodic check for closed
+/// streams never runs during a test.
 const OPTIONS: HubOptions =
     HubOptions { progress_interval: Duration::from_secs(600), limits: HubLimits::DEFAULT };
 
@@ -52,7 +54,7 @@ fn create_requests() -> Streaming<pb::WatchRequest> {
     Streaming::new_request(MessageDecoder::default(), body, None, None)
 }
 
-/// Runs this thread's tasks and the hub alternately, until neither has work left.
+/// Runs this thread's tasks and the hub (the owner of all watchers) alternately, until neither has work left.
 async fn settle(hub: &mut HubThread) {
     for _ in 0..REQUESTS {
         tokio::task::yield_now().await;
@@ -60,15 +62,16 @@ async fn settle(hub: &mut HubThread) {
     }
 }
 
-/// Regression test. Undelivered responses held the stream's request permits, so the stream and its watchers leaked
-/// after the client disconnected.
+/// Regression test. Undelivered responses counted against the watch stream's limit on outstanding requests and blocked
+/// it, so the stream and its watchers leaked after the client disconnected.
 #[tokio::test]
 async fn a_blocked_stream_closes_when_its_client_disconnects() {
     let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
     let (mut hub, _changes, handle) = connect(keyspace.reader(), OPTIONS);
     let (service, stats) = (service(handle.clone(), keyspace.reader()), handle.stats());
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-    // The reply queue delivers only when it is polled, so responses stay undelivered until then.
+    // This queue delivers watch responses to their stream only when it is polled, so the test controls when they
+    // arrive.
     let mut reply_queue = pin!(ReplyQueue::run());
     assert_eq!(reply_queue.as_mut().now_or_never(), None);
 
@@ -83,8 +86,8 @@ async fn a_blocked_stream_closes_when_its_client_disconnects() {
     assert_eq!((count(&stats.streams), count(&stats.watchers)), (0, 0), "streams and watchers");
 }
 
-/// Regression test. When the hub stopped, the stream ended with status OK, so clients abandoned their watches instead
-/// of resuming them.
+/// Regression test. When the hub (the owner of all watchers) stopped, the stream ended with status OK, so clients
+/// abandoned their watches instead of resuming them.
 #[tokio::test]
 async fn a_stream_ends_with_an_error_when_the_hub_stops() {
     let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;

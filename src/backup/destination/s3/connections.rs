@@ -121,8 +121,8 @@ impl HttpService for S3Connections {
         let progress = Arc::new(Notify::new());
         match unless_stalled(self.exchange(target, &request, &progress), &progress).await {
             Some(Ok(response)) => Ok(response.map(HttpResponseBody::from)),
-            // `object_store` retries errors of kind `Request`. That is safe for a PUT, because writers expect that a
-            // retry may find the object from their first attempt.
+            // `object_store` retries errors of kind `Request`. That is safe for a PUT, because the code that writes
+            // backup objects expects that a retry may find the object from its first attempt.
             Some(Err(error)) => Err(HttpError::new(HttpErrorKind::Request, error)),
             None => {
                 let stalled = io::Error::other(format!("no data was transferred for {STALL_TIMEOUT:?}"));
@@ -132,7 +132,8 @@ impl HttpService for S3Connections {
     }
 }
 
-/// Runs `work`, and returns `None` if `progress` is not notified for `STALL_TIMEOUT`.
+/// Runs `work`, but abandons it and returns `None` if the transfer stalls, meaning that `progress` is not notified for
+/// `STALL_TIMEOUT`.
 async fn unless_stalled<T>(work: impl Future<Output = T>, progress: &Notify) -> Option<T> {
     let mut work = pin!(work);
     loop {

@@ -25,7 +25,7 @@ const PROFILES: [&str; 3] = ["AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDE
 
 #[derive(PartialEq)]
 pub(super) enum CredentialSource {
-    /// No variable selects a credential source, so `object_store` requests the machine's IAM role.
+    /// No `AWS_*` environment variable selects a credential source, so `object_store` uses the machine's IAM role.
     Machine,
     /// A container credential agent provides credentials in exchange for the token in this file.
     TokenFile(String),

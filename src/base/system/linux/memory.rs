@@ -35,8 +35,8 @@ fn cgroup_limit(groups: &Path, proc_cgroup: &str) -> Option<u64> {
         let mut parts = line.splitn(3, ':').skip(1);
         let (controllers, path) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
         let root = match controllers {
-            // cgroup v2 has one hierarchy for all controllers, and lists none here. cgroup v1 has one hierarchy per
-            // controller.
+            // cgroup v2 has one hierarchy for all controllers, so its line in `/proc/self/cgroup` lists none. cgroup v1
+            // has one hierarchy per controller.
             "" => Some(groups.to_owned()),
             _ => {
                 controllers.split(',').any(|controller| controller == "memory").then(|| groups.join("memory"))

@@ -17,8 +17,8 @@ use crate::state::ReplicatedState;
 use crate::storage::MemoryStore;
 use crate::telemetry::metrics::Metrics;
 
-/// An in-memory target that can fail and count batch downloads (`get_each`), which only audits use here. It can also
-/// reject uploads.
+/// An in-memory backup target that counts batch downloads and can make them fail. In these tests, only the periodic
+/// verification of the backup makes batch downloads. The target can also reject uploads.
 #[derive(Default)]
 struct FlakyTarget {
     objects: Mutex<BTreeMap<String, Bytes>>,

@@ -71,8 +71,9 @@ impl SegmentWriter {
         };
         let reliable_points = entries.restore_points().filter(|after| entry_times.is_reliable(after.index));
         times.continue_from(previous, reliable_points.chain(is_end_reliable.then_some(entries.end)));
-        // Drop the oldest clock regression once its segment has been pruned and twice the retention period has passed.
-        // It must outlast its segment, because a clock that was set back also gives wrong timestamps to later segments.
+        // Drop the oldest clock regression (a recorded backward jump of timestamps) once its segment has been pruned
+        // and twice the retention period has passed. The record must outlast its segment, because a clock that was set
+        // back also gives wrong timestamps to later segments.
         if let (Some(previous), Some(oldest)) = (previous, times.clock_regressions.first())
             && running_time.saturating_sub(oldest.running_time) / 2 > micros(self.retention)
             && !self.archive.has_segment(previous.timeline, oldest.segment)?

@@ -10,11 +10,11 @@ use std::time::Duration;
 use super::super::outbound::STANDBY_RESPONSE_INTERVAL;
 use crate::wire::etcd_raft::{EtcdEntry, EtcdMessage};
 
-/// If nothing arrives for this long, the missing predecessor of the held appends counts as lost. They are then
-/// released, so that raft rejects them and the leader resends the missing entries.
+/// If nothing arrives for this long, the missing append that the held out-of-order appends wait for counts as lost. The
+/// held appends are then passed on, so that raft rejects them and the leader resends the missing entries.
 pub(super) const MAX_SILENCE: Duration = Duration::from_millis(500);
-// Each heartbeat response may trigger another empty append, which restarts the `MAX_SILENCE` timer. The timer must
-// therefore expire between two responses.
+// Each heartbeat response may trigger another empty append, which restarts the timeout for a missing append
+// (`MAX_SILENCE`). That timeout must therefore expire between two responses.
 const _: () = assert!(MAX_SILENCE.as_millis() < STANDBY_RESPONSE_INTERVAL.as_millis());
 /// Size at which a batch of messages for consensus is complete. Consensus writes each batch as part of one WAL record,
 /// which must fit into a segment.
@@ -23,7 +23,7 @@ const BATCH_BYTES: usize = 1 << 20;
 pub(super) struct AppendOrder {
     /// Index of the last entry in the last append that was released to raft.
     released_through: u64,
-    /// Contiguous appends in ascending order, whose predecessor has not arrived.
+    /// Contiguous appends in ascending order, which are held back because the append before them has not arrived.
     held: VecDeque<EtcdMessage>,
     held_bytes: usize,
     max_bytes: usize,
@@ -52,7 +52,8 @@ impl AppendOrder {
         let has_predecessor = append.index == self.released_through || append.index <= committed;
         self.held_bytes += bytes_of(&append);
         self.held.push_front(append);
-        // Over the limit, drop the appends with the highest indexes. The leader resends them later.
+        // While the held appends exceed their size limit, drop those with the highest indexes. The leader resends them
+        // later.
         while self.held_bytes > self.max_bytes && self.held.len() > 1 {
             self.held_bytes -= self.held.pop_back().as_ref().map_or(0, bytes_of);
         }

@@ -12,8 +12,8 @@ use tonic::Status;
 use super::super::MAX_MESSAGE_BYTES;
 use super::client::SILENCE_LIMIT;
 
-/// The first bytes of each request, up to this size, do not count against the memory budget. Votes, heartbeats and
-/// lease renewals therefore get through while large requests exhaust it.
+/// The first bytes of each request, up to this size, do not count against the shared memory budget for incomplete
+/// requests. Votes, heartbeats and lease renewals therefore get through while large requests exhaust it.
 const EXEMPT_BYTES: usize = 64 << 10;
 
 /// The memory budget for requests that have not arrived completely. A request that exceeds it is rejected, and raft

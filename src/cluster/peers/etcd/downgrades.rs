@@ -1,4 +1,4 @@
-//! Restores the cluster version of a mixed cluster after a cancelled downgrade.
+//! Restores the cluster version of a mixed etcd/Decklog cluster after a cancelled downgrade.
 //!
 //! etcd members accept a downgrade. From 3.6 on, an etcd leader then lowers the cluster version, although all members
 //! keep their binary. After the downgrade is cancelled, etcd raises the cluster version only to the lowest version that
@@ -67,8 +67,8 @@ impl Peers {
     }
 
     /// Returns the version to which the cluster version should be raised, if any. As in etcd, all members except
-    /// standbys must be connected. A disconnected member may already be downgraded, and would crash on a higher cluster
-    /// version.
+    /// standbys (permanent learners) must be connected. A disconnected member may already be downgraded, and would
+    /// crash on a higher cluster version.
     fn version_to_restore(&self, consensus: &Handle) -> Option<String> {
         let members = self.0.tables.members.now();
         let current = members.mixed().and_then(etcd_cluster_version)?;

@@ -86,7 +86,8 @@ pub(super) fn from_etcd(message: EtcdMessage) -> Result<pb::RaftMessage, Unknown
             READ | READ_RESPONSE => entry.data,
             _ => wrap(entry_kind, entry.data),
         };
-        // A proposed membership change keeps kind 0, because the leader recognizes it by the wrapper around its data.
+        // A proposed membership change keeps entry kind 0 (a normal entry), because the leader recognizes it by the
+        // wrapper around its data.
         let kind = if entry_kind == EtcdEntryKind::ConfChange && kind != PROPOSE { CHANGE } else { 0 };
         Ok(pb::RaftEntry { kind, term: entry.term, index: entry.index, data })
     };

@@ -1,5 +1,5 @@
-//! Serves the peer HTTP routes that etcd members call, with the status codes that etcd uses. A cluster that is not
-//! mixed rejects all these requests.
+//! Serves the peer HTTP routes that etcd members call, with the status codes that etcd uses. A cluster that is not in
+//! mixed etcd/Decklog mode rejects all these requests.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -110,9 +110,8 @@ impl PeerService {
         response
     }
 
-    /// Logs a rejected request from an etcd member, at most once per `REFUSAL_LOG_INTERVAL`. Once the migration is
-    /// finalized, links do not check which server a peer runs, so only these requests reveal that a member still runs
-    /// etcd.
+    /// Logs a rejected request from an etcd member, at most once per minute. Once the migration from etcd is finalized,
+    /// links do not check which server a peer runs, so only these requests reveal that a member still runs etcd.
     fn log_refusal(&self, headers: &HeaderMap, why: &str) {
         let from =
             parse_id_header(headers, &FROM).filter(|from| self.members.now().contains(MemberId(*from)));
@@ -156,8 +155,8 @@ impl PeerService {
                 }
                 Ok(no_content())
             }
-            // The remaining routes are served by the leader, which this member must not be while authentication is
-            // enabled.
+            // Only a leader serves the remaining routes. While authentication is enabled, this member must not lead
+            // etcd members.
             (Method::POST, ..) if self.peers.only_follows_etcd() => {
                 Err(Refusal(StatusCode::PRECONDITION_FAILED, format!("decklog: {AUTHENTICATION_IS_ON}")))
             }

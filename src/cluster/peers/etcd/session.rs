@@ -38,7 +38,8 @@ const MAX_QUEUED_MESSAGES: usize = 16 << 10;
 const MAX_QUEUED_BYTES: u32 = 64 << 20;
 /// No further messages are added to a write once it has reached this size.
 const MAX_WRITE_BYTES: usize = 1 << 20;
-/// Maximum total size of the out-of-order appends that a standby holds until their predecessor arrives.
+/// Maximum total size of the out-of-order appends that a standby (a permanent learner) holds until their predecessor
+/// arrives.
 const MAX_HELD_BYTES: usize = 32 << 20;
 /// A keepalive is sent on a stream after this long without a message.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -88,7 +89,8 @@ impl Peers {
             self.before_downgrade(versions).map_err(|error| Status::internal(error.to_string()))?;
         self.record_version_check(member, &versions);
         self.check_mixing(&versions).map_err(Status::failed_precondition)?;
-        // Record etcd's version first, because the effect of some entries that `apply` will receive depends on it.
+        // Record etcd's version first, because the effect of some raft entries that this member will apply depends on
+        // it.
         self.0.etcd.versions.add(&versions.server).map_err(|error| Status::internal(error.to_string()))?;
         let client = PeerUrlClient::new(target, &self.0.tls, self.headers_for(member, &versions.server));
         let ((first, messages), (second, appends)) = (StreamQueue::new(), StreamQueue::new());
@@ -188,8 +190,8 @@ impl Session {
         unsent.map_or(Ok(()), Err)
     }
 
-    /// Registers a stream that the etcd member has dialled, replacing any earlier one. Returns the bytes to send as its
-    /// response body.
+    /// Registers a raft stream that the etcd member has dialled, replacing any earlier one. Returns the bytes to send
+    /// as its response body.
     pub fn attach(&self, stream: EtcdStream) -> mpsc::Receiver<Bytes> {
         let (sender, receiver) = mpsc::channel(1);
         *self.queues[stream as usize].stream.lock() = Some(sender);
@@ -297,7 +299,8 @@ impl Session {
         let (mut decoder, mut messages) = (StreamDecoder::new(stream), Vec::new());
         let mut order = AppendOrder::new(memory::part(16, MAX_HELD_BYTES));
         loop {
-            // Only a standby reorders appends. No commit waits for it, so it can afford to wait for a missing append.
+            // Only a standby (a permanent learner) reorders appends. No commit waits for it, so it can afford to wait
+            // for a missing append.
             let reorders = matches!(stream, EtcdStream::Appends) && consensus.progress().is_standby();
             while messages.len() < MAX_BATCH_MESSAGES
                 && let Some(message) = decoder.next().map_err(broken)?

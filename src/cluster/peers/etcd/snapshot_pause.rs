@@ -1,6 +1,6 @@
-//! Limits how often a faulty standby makes etcd send a snapshot. After a failed transfer, an etcd leader resends its
-//! whole database as soon as the member responds to a heartbeat. The standby therefore sends no raft messages for an
-//! exponentially growing time.
+//! Limits how often a faulty standby (a permanent learner) makes etcd send a snapshot. After a failed transfer, an etcd
+//! leader resends its whole database as soon as the member responds to a heartbeat. The standby therefore sends no raft
+//! messages for an exponentially growing time.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use tokio::time::Instant;
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 const MAX_PAUSE: Duration = Duration::from_secs(600);
 
-/// The start time and duration of the last pause after a failed snapshot. Behind a mutex, because a request handler
-/// sets it and the consensus thread reads it.
+/// The start time and duration of the last pause in sending raft messages, which follows a failed snapshot from etcd.
+/// Behind a mutex, because a request handler sets it and the consensus thread reads it.
 #[derive(Default)]
 pub(super) struct SnapshotPause(Mutex<Option<(Instant, Duration)>>);
 

@@ -164,8 +164,9 @@ impl PeerService {
         Ok(LeaderSnapshot { message: for_raft, position, members, snapshot: Box::new(received) })
     }
 
-    /// Awaits disk `work` during a snapshot from etcd. A standby gives up after `limit`, because the etcd leader has no
-    /// transfer timeout and cannot compact its raft log meanwhile. Other members wait indefinitely.
+    /// Awaits disk `work` during a snapshot from etcd. A standby (a permanent learner) gives up after `limit`, because
+    /// the etcd leader has no transfer timeout and cannot compact its raft log meanwhile. Other members wait
+    /// indefinitely.
     async fn wait_for_disk<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Result<T, Status> {
         if !self.consensus.progress().is_standby() {
             return Ok(work.await);

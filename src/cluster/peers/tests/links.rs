@@ -34,7 +34,7 @@ async fn a_returning_member_is_reconnected_at_once() {
 }
 
 /// Writes to a connection whose peer has vanished succeed for a long time, so the link must detect the failure from
-/// missing echoes.
+/// pings without a response.
 #[tokio::test(start_paused = true)]
 async fn a_silent_member_is_disconnected() {
     let mut rig = Rig::new();

@@ -14,7 +14,7 @@ async fn an_unknown_peers_link_ends_with_its_stream() {
         drop(streams);
         assert_eq!(rig.is_unknown(UNKNOWN), None);
     }
-    // Connect more peers than the limit, one after another. Each dropped link frees its slot.
+    // Connect more peers than the limit on links to non-members, one after another. Each dropped link frees its slot.
     for number in 0..100 {
         assert!(rig.link_back(MemberId(0x1000 + number)).is_some());
     }

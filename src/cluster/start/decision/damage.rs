@@ -17,9 +17,11 @@ use crate::cluster::start::waits::Wait;
 
 const MINUTE_MILLIS: u64 = 60_000;
 const DAY_MILLIS: u64 = 24 * 60 * MINUTE_MILLIS;
-/// How many repairs per day start without a delay. They are limited because each costs a peer a snapshot transfer.
+/// How many automatic repairs of a member's data per day start without a delay. They are limited because each costs a
+/// peer a snapshot transfer.
 const UNDELAYED_REPAIRS: usize = 3;
-/// The delay before each repair beyond `UNDELAYED_REPAIRS`. The last value repeats.
+/// The growing delays before further repairs of a member's data, once the day's undelayed repairs are used up. The last
+/// value repeats.
 const DELAY_MINUTES: [u64; 5] = [10, 40, 160, 640, 1440];
 
 pub(super) fn repair_or_wait(facts: &MemberFacts<'_>) -> Verdict {
@@ -30,7 +32,8 @@ pub(super) fn repair_or_wait(facts: &MemberFacts<'_>) -> Verdict {
         return misplacement.into();
     }
     let is_alone = facts.view.members.len() <= 1 && facts.peers.is_empty();
-    // etcd and earlier releases report member ID 0 and no last log entry, so they are assumed to be recent enough.
+    // etcd and earlier Decklog releases report member ID 0 and no last log entry, so they are assumed to be recent
+    // enough to provide a snapshot.
     let has_entry = |view: &ClusterView| view.member_id == 0 || view.last_entry.1 >= needed_entry;
     let has_source = facts.confirmed_view.is_some()
         || facts.peers.iter().filter_map(|peer| peer.report.running_view()).any(has_entry);
@@ -48,7 +51,8 @@ pub(super) fn repair_or_wait(facts: &MemberFacts<'_>) -> Verdict {
             NextStep::Refuse(Wait::LostPersistedState(cause)).into()
         }
         (DamagedPart::PersistedState, None) => Wait::LostPersistedState(cause).into(),
-        // A single member has no peer to repair from. Opening the directory fails with the cause and the remedies.
+        // A single member has no peer to repair from. Let it try to open its data, which fails with an error that
+        // explains the damage and the remedies.
         (DamagedPart::Wal, _) if is_alone && facts.round.damage.is_some() => NextStep::Serve.into(),
         (DamagedPart::Wal, Some(confirmed)) => request_own_removal(facts, cause, confirmed),
         (DamagedPart::Wal, None) => {
@@ -85,7 +89,8 @@ fn request_own_removal(facts: &MemberFacts<'_>, cause: String, confirmed: &Clust
     }
 }
 
-/// Records a repair and returns `start`, or returns a wait if the disk has needed too many repairs in the last day.
+/// Records the time of a repair and returns `start`, the step that begins it. Returns a wait instead if the disk has
+/// needed too many repairs in the last day.
 fn throttle_repair(facts: &MemberFacts<'_>, cause: String, start: Verdict) -> Verdict {
     let clock = facts.round.clock;
     let recent: Vec<_> = facts

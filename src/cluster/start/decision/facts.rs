@@ -23,14 +23,15 @@ pub(super) struct Facts<'a> {
     pub stored: Option<&'a LocalMember>,
 }
 
-/// The facts for a data directory that holds a member.
+/// The inputs of the startup rules that apply when the data directory holds a member.
 pub(super) struct MemberFacts<'a> {
     common: Facts<'a>,
     pub view: &'a ClusterView,
     pub state: DataState,
     /// The other processes that have responded and have the same history (committed log) as this member.
     pub peers: Vec<ReportedMember<'a>>,
-    /// The processes that have a different history, but that clients could mistake for members of this cluster.
+    /// The processes whose committed log differs from this member's, but that clients could mistake for members of this
+    /// cluster.
     pub conflicts: Vec<ReportedMember<'a>>,
     /// A view of this cluster that has a majority-confirmed leader and still lists this member. It comes from this
     /// member or from a peer.
@@ -38,10 +39,10 @@ pub(super) struct MemberFacts<'a> {
     /// Set if the data directory belongs to a member that is registered at other peer URLs. Holds the reason to wait.
     pub misplacement: Option<Wait>,
     pub damage: Option<&'a Damage>,
-    /// The value of `--continue-alone`, unless it is known to have no effect.
+    /// The one-time code in `--continue-alone`, which permits a forced recovery, unless it is known to have no effect.
     pub recovery_code: Option<&'a String>,
-    /// The `--resume` codes that an operator has used on this member or on a peer. The conflicting clusters that they
-    /// identify cannot fence this member again.
+    /// The `--resume` codes that an operator has used on this member or on a peer. Each identifies the other side of a
+    /// split brain, which cannot make this member stop serving again.
     pub resume_codes: BTreeSet<u64>,
 }
 
@@ -106,13 +107,13 @@ impl<'a> MemberFacts<'a> {
         self.state == DataState::Running
     }
 
-    /// Returns the views of the other processes that have responded and have the same history as this member.
+    /// Returns the cluster views of the other processes that have responded and share this member's committed log.
     pub fn peer_views(&self) -> impl Iterator<Item = &ClusterView> {
         self.peers.iter().map(|peer| peer.view)
     }
 
-    /// Returns whether a majority of the voters known to this member have its history and satisfy `test`. This member
-    /// counts if it is a voter.
+    /// Returns whether a majority of the voters known to this member share its committed log and satisfy `test`. This
+    /// member counts if it is a voter.
     pub fn is_majority(&self, test: impl Fn(&MemberReport, &ClusterView) -> bool) -> bool {
         let passes = |voter: &&ListedMember| {
             let local = ReportedMember { report: &self.report, view: self.view };

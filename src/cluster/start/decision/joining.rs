@@ -17,9 +17,10 @@ use crate::cluster::start::report::{
 use crate::cluster::start::waits::Wait;
 use crate::state::members::size::is_wanted;
 
-/// How many `removed-ID` directories whose writes the cluster provably has are kept while disk space permits.
+/// How many `removed-ID` directories (data of former members) are kept while disk space permits. Only those whose
+/// writes the cluster provably has are counted, or ever deleted.
 const KEPT_SET_ASIDE_DIRS: usize = 2;
-/// The disk space that a new member needs for its WAL and its space reserve.
+/// The disk space that a new member needs before it holds any data, for its WAL and for reserved space.
 const EMPTY_MEMBER_BYTES: u64 = 96 << 20;
 
 /// Decides the next step towards joining the cluster. `view` is the most trustworthy view among the responses.
@@ -39,16 +40,17 @@ pub(super) fn join(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
     }
     let is_wanted = facts.flags.is_standby || is_wanted(&facts.flags.name, view.target_size);
     let existing = view.members.iter().find(|member| member.has_any_url(&facts.flags.urls));
-    // A standby must neither replace a voter nor become one. The exception is a second voter that was added by mistake
-    // and has never started: the cluster has lost its quorum, and only starting that voter restores it.
+    // A standby (a permanent learner) must neither replace a voter nor become one. The exception is a second voter that
+    // was added by mistake and has never started: the cluster has lost its quorum, and only starting that voter
+    // restores it.
     let is_unstarted_second_voter = |voter: &ListedMember| !is_used(voter.id) && view.voters().count() == 2;
     if let Some(voter) = existing.filter(|member| facts.flags.is_standby && !member.is_learner)
         && !is_unstarted_second_voter(voter)
     {
         return Wait::StandbyIsVoter(voter.id).into();
     }
-    // Adopt a listed ID that has never been used. Either an operator has added this member, or its data directory was
-    // lost before it sent its first raft message.
+    // Adopt the member ID that the cluster lists at this process's URLs, if it has never been used. Either an operator
+    // has added this member, or its data directory was lost before it sent its first raft message.
     let is_new_id = |id: u64| facts.persisted.chosen_id != id && facts.persisted.removed_id != Some(id);
     let have_other_voters_responded =
         |id: u64| view.voters().all(|voter| voter.id == id || has_responded(voter, view, responses));
@@ -81,8 +83,8 @@ pub(super) fn join(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
 
 fn without_leader(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
     let Majority::Missing(loss) = majority(view, &facts.reports()) else { return Wait::Electing.into() };
-    // Do not advise failing over to the standby: that would keep the writes that the requested point-in-time restore is
-    // meant to undo.
+    // With `--accept-restore`, do not advise failing over to the standby (a permanent learner): that would keep the
+    // writes that the requested point-in-time restore is meant to undo.
     let standby =
         loss.survivor.filter(|survivor| survivor.report.has_standby_flag && facts.flags.accepts_restore);
     match (standby, facts.round.backup_end) {
@@ -92,13 +94,13 @@ fn without_leader(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
     }
 }
 
-/// Returns why this process must not be added to the cluster: the target size excludes it, or its name or URL is taken.
-/// `existing` is the member that the cluster lists at this process's peer URLs.
+/// Returns why this process must not be added to the cluster: the size set by `decklog resize` excludes it, or its name
+/// or URL is taken. `existing` is the member that the cluster lists at this process's peer URLs.
 fn why_not_admitted(facts: &Facts<'_>, view: &ClusterView, existing: Option<&ListedMember>) -> Option<Wait> {
     let name = facts.flags.name.clone();
     match (existing, view.members.iter().find(|member| member.name == name)) {
-        // Let this process replace an entry that has no name. A resize removes members by name, so the leader would
-        // keep that entry forever.
+        // Let this process replace a membership entry at its URLs that has no name. `decklog resize` removes members by
+        // name, so the leader would keep that entry forever.
         (Some(entry), _) if entry.name.is_empty() => None,
         _ if !facts.flags.is_standby && !is_wanted(&name, view.target_size) => {
             view.target_size.map(|size| Wait::ExcludedBySize { name, size })
@@ -197,7 +199,7 @@ fn has_responded(member: &ListedMember, view: &ClusterView, responses: &[PeerRes
 }
 
 /// Returns whether a snapshot of the cluster may not fit on the disk. A safety margin is added only if there are
-/// `removed-ID` directories, whose deletion could free space.
+/// `removed-ID` directories (data of former members), whose deletion could free space.
 pub(super) fn lacks_space(view: &ClusterView, space: &DiskSpace) -> bool {
     let needed = if space.set_aside.is_empty() { view.data_bytes } else { needed_bytes(view) };
     space.bytes.is_some_and(|bytes| bytes < needed)

@@ -19,18 +19,19 @@ pub(super) enum Majority<'a> {
 }
 
 pub(super) struct QuorumLoss<'a> {
-    /// The name of each missing voter, followed by the reason.
+    /// For each missing voter, its name and why it is unavailable, as in "m1 does not respond".
     missing: Vec<String>,
-    /// The member with the newest log, which can be recovered with `--continue-alone`. A standby is chosen only if no
-    /// voter has an equally new log. Every member that sees the same reports picks the same survivor.
+    /// The member with the newest log, which can be recovered with `--continue-alone`. A standby (a permanent learner)
+    /// is chosen only if no voter has an equally new log. Every member that sees the same reports picks the same
+    /// survivor.
     pub survivor: Option<ReportedMember<'a>>,
-    /// A member that is still opening its data, or is fenced. It may still vote, so no recovery code is offered while
-    /// there is one.
+    /// A member that is still opening its data, or has stopped serving because of a split brain. It may still vote, so
+    /// no forced recovery with `--continue-alone` is offered while there is one.
     pub undecided: Option<&'a MemberReport>,
 }
 
-/// Returns the value of `--continue-alone` for a member. Each new entry in the member's log changes the code, so a code
-/// works only once.
+/// Returns the code that an operator must pass to `--continue-alone` to recover a member as a single-member cluster.
+/// Each new entry in the member's log changes the code, so a code works only once.
 pub(super) fn recovery_code(name: &str, view: &ClusterView) -> String {
     let ClusterView { cluster, member_id, last_entry: (term, index), code_salt, .. } = view;
     let salt = if *code_salt == 0 { String::new() } else { format!("/{code_salt:x}") };

@@ -10,8 +10,8 @@ use crate::cluster::start::report::{ClusterView, ListedMember, ReportedMember, U
 
 type Rule = fn(&MemberFacts<'_>) -> Verdict;
 
-/// The rules in the order in which they run. The first that returns a step ends the round. If none does, the member
-/// serves.
+/// The startup rules for an existing member, in the order in which they run. The first that returns a step decides what
+/// happens next. If none does, the member serves.
 const RULES: &[Rule] = &[
     choose_urls_to_poll,
     split_brain::report,
@@ -39,7 +39,8 @@ pub(super) fn decide(facts: &MemberFacts<'_>) -> Verdict {
 }
 
 /// Turns this member into a non-member, which joins a cluster as an empty process would. Its data stays in place until
-/// a cluster is ready to admit it. It will poll its former peers and `successors`.
+/// a cluster is ready to admit it. It will poll its former peers and `successors`, the members of a cluster that has
+/// replaced its own.
 pub(super) fn leave(facts: &MemberFacts<'_>, successors: &[ListedMember]) -> Verdict {
     let mut persisted = facts.persisted.clone();
     persisted.record_removal(facts.view, facts.round.random);
@@ -81,7 +82,8 @@ fn choose_urls_to_poll(facts: &MemberFacts<'_>) -> Verdict {
     Verdict::pass().with([Change::Callers(urls.cloned().collect())])
 }
 
-/// Ends the round outside auto mode. The member then reports a split brain, but no response changes what it does.
+/// Skips all later startup rules without `--initial-cluster-state=auto`. The member then still reports a split brain,
+/// but no peer's response changes what it does.
 fn serve_without_auto(facts: &MemberFacts<'_>) -> Verdict {
     facts.flags.fixed_state.map_or_else(Verdict::pass, |_| NextStep::Serve.into())
 }
@@ -109,8 +111,8 @@ fn leave_if_removed(facts: &MemberFacts<'_>) -> Verdict {
     let local = facts.view;
     // A running member that applies its own removal shuts down by itself, after it has notified its peers.
     let is_in_own_log = !facts.is_running() && local.removed.contains(&local.member_id);
-    // Ignore a removal that only a leaderless learner has applied. The voters may not know that it is committed, and
-    // may need this member in order to find out.
+    // Ignore this member's removal if only a leaderless learner has applied it. The voters may not know that it is
+    // committed, and may need this member in order to find out.
     let has_removed = |peer: &ClusterView| {
         let is_voter = peer.voters().any(|voter| voter.id == peer.member_id);
         peer.removed.contains(&local.member_id) && (peer.member_id == 0 || peer.is_confirmed() || is_voter)
@@ -138,7 +140,7 @@ fn leave_if_removed(facts: &MemberFacts<'_>) -> Verdict {
 }
 
 /// Requests a read of the WAL and the store if the metadata files are not enough to decide. They suffice for an
-/// ordinary restart, but checking or offering a recovery code requires the last log entry.
+/// ordinary restart, but checking or offering a `--continue-alone` code requires the last log entry.
 fn inspect_if_in_doubt(facts: &MemberFacts<'_>) -> Verdict {
     // A member that lists at most one other member may be a sole voter. If it does not know one of its responding
     // peers, it may be an old copy of the data directory. Its WAL shows whether it is.

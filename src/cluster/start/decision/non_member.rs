@@ -17,7 +17,8 @@ const DEFAULT_TOKEN: &str = "etcd-cluster";
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum FlagMatch {
     Intended,
-    /// The cluster lists only some of the initial members, and the response is not from one of them.
+    /// The cluster lists only some of the members in `--initial-cluster`, and the process that responded is not one of
+    /// them.
     Partial,
     /// The cluster has a different `--initial-cluster-token`, which the variant holds.
     OtherToken(String),
@@ -25,8 +26,8 @@ pub(super) enum FlagMatch {
     OtherMembers,
 }
 
-/// Returns the URLs at which the intended cluster may be: those of the initial members, of the last cluster seen, and
-/// of processes that have contacted this one.
+/// Returns the URLs at which to look for the cluster to join: those of the initial members, of the last cluster seen,
+/// and of processes that have contacted this one.
 pub(super) fn urls_to_poll(facts: &Facts<'_>) -> BTreeSet<String> {
     let all =
         facts.flags.initial_urls().chain(&facts.persisted.last_peer_urls).cloned().chain(callers(facts));
@@ -75,8 +76,8 @@ fn choose_cluster(facts: &Facts<'_>) -> Verdict {
         let wait = Wait::TwoClusters(labels(&view.members), labels(&conflict.members));
         return Verdict::from(wait).with([Change::Plan(None)]);
     }
-    // A view without a confirmed leader may be outdated, so its URLs extend the recorded ones instead of replacing
-    // them.
+    // A member list without a confirmed leader may be outdated, so its peer URLs extend the persisted ones instead of
+    // replacing them.
     let earlier = facts.persisted.last_peer_urls.iter().filter(|_| !view.is_confirmed());
     let urls = view.members.iter().flat_map(|member| &member.urls).chain(earlier).cloned().collect();
     let verdict =
@@ -95,9 +96,9 @@ pub(super) fn flag_match(
     let is_named = listed().any(|initial| initial.has_any_url(&report.urls))
         || facts.persisted.last_cluster == Some(view.cluster)
         || (report.service.is_some() && report.service == flags.service);
-    // A cluster that has not stored its token reveals it only through the responding member's flag. etcd ignores that
-    // flag after bootstrap, so members that joined later often do not set it. The default token is therefore no
-    // evidence against a cluster that the other flags point to.
+    // A cluster that has not stored its token reveals it only through the responding member's
+    // `--initial-cluster-token`. etcd ignores that flag after bootstrap, so members that joined later often do not set
+    // it. The default token is therefore no evidence against a cluster that the other flags point to.
     let is_significant =
         |token: &&String| !is_named || (*token != DEFAULT_TOKEN && flags.token != DEFAULT_TOKEN);
     let token = view.token().or(report.token.as_ref().filter(is_significant));

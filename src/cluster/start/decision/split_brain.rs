@@ -1,8 +1,9 @@
 //! The rules for a split brain, in which a conflicting cluster with a different history responds at this cluster's
 //! addresses. A member cannot know which side its clients need, so it reports the conflict and keeps serving.
 //!
-//! A member *fences* itself, which means that it stops serving but keeps its data, only in the two cases of
-//! `fencing_reason`. The fence is persisted, and only an operator can lift it, with `--resume`.
+//! A member *fences* itself, which means that it stops serving but keeps its data, in only two cases: an operator has
+//! abandoned its history with `--continue-alone`, or it has always run alone on a host that another cluster lists as a
+//! member. The fence is persisted, and only an operator can lift it, with `--resume`.
 
 use super::facts::MemberFacts;
 use super::verdict::{Change, Verdict};
@@ -17,7 +18,7 @@ use crate::cluster::start::waits::{self, Wait, labels};
 
 /// Why this member must stop serving because of a conflicting cluster.
 struct FencingReason<'a> {
-    /// The member of the conflicting cluster whose report is the evidence.
+    /// The member on the other side of the split brain whose status report proves that this member must stop serving.
     source: ReportedMember<'a>,
     /// The number that an operator passes to `--resume` to let this member serve again.
     resume_code: u64,
@@ -27,7 +28,7 @@ struct FencingReason<'a> {
 }
 
 pub(super) fn report(facts: &MemberFacts<'_>) -> Verdict {
-    // Ignore a conflicting process that is still starting, because it may be about to join this cluster.
+    // Do not report a split brain for a process that is still starting, because it may be about to join this cluster.
     let is_lasting = |report: &MemberReport| {
         report.running_view().is_some() || matches!(report.unopened_reason, UnopenedReason::Fenced(_))
     };
@@ -53,7 +54,8 @@ pub(super) fn fence_on_proof(facts: &MemberFacts<'_>) -> Verdict {
     let Some(FencingReason { source, resume_code, recovery }) = reason else {
         return Verdict::pass();
     };
-    // The metadata files do not record which members were removed, and both reasons for fencing depend on that.
+    // Read the WAL and the store before deciding to stop serving. That decision depends on which members were removed,
+    // which the metadata files do not record.
     if facts.state == DataState::MetadataOnly {
         return NextStep::Inspect.into();
     }
@@ -122,9 +124,9 @@ fn fencing_reason<'a>(facts: &MemberFacts<'_>, source: ReportedMember<'a>) -> Op
     if conflict.drill_count() > local.drill_count() {
         return None;
     }
-    // Fence if an operator has used `--continue-alone` to abandon exactly this history. That does not apply if this
-    // cluster had removed the recovered member, because a retired copy must not stop the cluster. This member may have
-    // missed the removal, so its peers' views count as well.
+    // Stop serving if an operator has used `--continue-alone` on another member to abandon exactly this member's log.
+    // That does not apply if this cluster had removed the recovered member, because a retired copy must not stop the
+    // cluster. This member may have missed the removal, so its peers' views count as well.
     if let Relation::RecoveredFromLocal(recovery) = relation(local, conflict) {
         let mut local_side = facts.peer_views().chain([local]);
         let was_survivor_removed = local_side.any(|view| view.removed.contains(&recovery.survivor));
@@ -133,8 +135,9 @@ fn fencing_reason<'a>(facts: &MemberFacts<'_>, source: ReportedMember<'a>) -> Op
             return Some(FencingReason { source, resume_code, recovery: Some(recovery) });
         }
     }
-    // Fence if a cluster lists this name and URL as a member, but the local data has never had a second member. This
-    // host was therefore wiped or wrongly restored, and would serve different data to that cluster's clients.
+    // Stop serving if another cluster lists this name and URL as a member, but the local data has never had a second
+    // member. This host was therefore wiped or wrongly restored, and would serve different data to that cluster's
+    // clients.
     let was_always_alone =
         local.members.len() == 1 && local.removed.is_empty() && facts.misplacement.is_none();
     let is_this_host =

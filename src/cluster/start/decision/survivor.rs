@@ -1,6 +1,7 @@
 //! The rules for a member without a leader, and for the two flags that force a recovery: `--continue-alone` and
-//! `--force-new-cluster`. Operators may leave these flags set, and may set them on every member. A recovery code
-//! therefore acts only on the state for which it was shown, and a code that was refused never acts later.
+//! `--force-new-cluster`. Operators may leave these flags set, and may set them on every member. `--continue-alone`
+//! therefore takes a code that acts only on the state for which it was shown, and a code that was refused never acts
+//! later.
 
 use super::facts::MemberFacts;
 use super::majority::{Majority, majority, recovery_code};
@@ -13,8 +14,8 @@ use crate::cluster::start::report::{ClusterView, MemberReport, UnopenedReason};
 use crate::cluster::start::waits::Wait;
 use crate::config::{DRILL_SUFFIX, MOVED_SUFFIX};
 
-/// How long the backup must stay unchanged before a recovery code acts. Even an idle cluster extends its backup every
-/// minute.
+/// How long the backup must stay unchanged, as evidence that the other members are down, before `--continue-alone`
+/// takes effect. Even an idle cluster extends its backup every minute.
 const BACKUP_IDLE_MILLIS: u64 = 70_000;
 
 /// Handles `--force-new-cluster` for a member that has lost its WAL. The flag is refused if a peer has data, because
@@ -46,8 +47,8 @@ pub(super) fn recover_without_wal(facts: &MemberFacts<'_>) -> Verdict {
 }
 
 pub(super) fn drop_outdated_code(facts: &MemberFacts<'_>) -> Verdict {
-    // The log of an old copy can grow until it matches a code that was tried too early and is spent. That state needs a
-    // new code, or the member could never be recovered.
+    // The log of an old copy can grow until it matches a `--continue-alone` code that was tried too early and is
+    // therefore invalid forever. Issue a new code in that case, or the member could never be recovered.
     if facts.persisted.member.spent_code.as_ref().is_some_and(|spent| is_current_code(facts, spent)) {
         return NextStep::Repeat.after([next_offer(facts)]);
     }
@@ -62,7 +63,7 @@ pub(super) fn drop_outdated_code(facts: &MemberFacts<'_>) -> Verdict {
 }
 
 /// For a member without a leader, explains why there is none. If the quorum is lost and this member has the newest log,
-/// offers a recovery code or acts on one.
+/// offers a code for a forced recovery with `--continue-alone`, or acts on one.
 pub(super) fn explain_or_recover(facts: &MemberFacts<'_>) -> Verdict {
     let local = facts.view;
     let reports = facts.reports();
@@ -114,9 +115,10 @@ pub(super) fn explain_or_recover(facts: &MemberFacts<'_>) -> Verdict {
     }
 }
 
-/// Acts on a valid recovery code once the backup has been idle. A member that is merely partitioned looks like the last
-/// survivor, but its peers then keep writing to the shared backup. A drill stops no other member, so it need not wait.
-/// `recent` is the last change of the backup, if that was within `BACKUP_IDLE_MILLIS`.
+/// Starts the forced recovery that a valid `--continue-alone` code requests, once the backup has been idle. A member
+/// that is merely partitioned looks like the last survivor, but its peers then keep writing to the shared backup. A
+/// drill (a rehearsal on a copy) stops no other member, so it need not wait. `recent` is the last change of the backup,
+/// if that was too recent for it to count as idle.
 fn continue_alone(
     facts: &MemberFacts<'_>,
     code: &str,
@@ -144,7 +146,7 @@ fn backup_activity(facts: &MemberFacts<'_>, end: BackupEnd) -> Option<BackupActi
     let has_read = earlier.run_id == run_id;
     let segments = if has_read { end.segments.max(earlier.segments) } else { end.segments };
     let since = if earlier.segments == segments { earlier.since.min(end.read_at) } else { end.read_at };
-    // A member that is not running cannot have added the segments itself, so another process is writing the backup.
+    // If the backup has grown while this member is not running, another process must be writing it.
     let is_by_other = earlier.has_other_writer || (earlier.segments < segments && !facts.is_running());
     let has_other_writer = has_read && is_by_other;
     (segments > 0).then_some(BackupActivity { segments, since, run_id, has_other_writer })
@@ -164,15 +166,16 @@ fn new_recovery(facts: &MemberFacts<'_>, backup: BackupEnd) -> ForcedRecovery {
     }
 }
 
-/// Returns whether a recovery code matches this member's current state. If the member is not at its registered URLs,
-/// the code must end in `-moved` or `-drill` to say why.
+/// Returns whether a `--continue-alone` code matches this member's current state. If the member is not at its
+/// registered URLs, the code must end in `-moved` or `-drill` to say why.
 fn is_current_code(facts: &MemberFacts<'_>, code: &str) -> bool {
     let suffix = code.strip_prefix(&recovery_code(&facts.flags.name, facts.view));
     suffix == Some(DRILL_SUFFIX)
         || suffix == Some(if facts.misplacement.is_some() { MOVED_SUFFIX } else { "" })
 }
 
-/// Returns the changes that invalidate the current recovery code. There are none if no operator can have seen the code.
+/// Returns the state changes that invalidate the current `--continue-alone` code. There are none if no operator can
+/// have seen the code.
 fn revoke_code(facts: &MemberFacts<'_>, why: &str) -> Vec<Change> {
     let is_known = facts.recovery_code.is_some()
         || facts.persisted.member.offer_at(facts.view.last_entry).shown_at.is_some();

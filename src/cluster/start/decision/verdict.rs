@@ -15,7 +15,7 @@ use crate::cluster::start::waits::Wait;
 #[derive(Default)]
 pub(super) struct Verdict {
     pub changes: Vec<Change>,
-    /// The step that ends the round, or `None` to let the next rule decide.
+    /// What the process does next, or `None` to let the next startup rule decide.
     pub step: Option<NextStep>,
 }
 
@@ -62,7 +62,7 @@ impl Verdict {
 }
 
 impl NextStep {
-    /// Returns a verdict that applies `changes` and then takes this step.
+    /// Returns a rule result that applies the state `changes` and then takes this step.
     pub(super) fn after(self, changes: impl IntoIterator<Item = Change>) -> Verdict {
         Verdict::from(self).with(changes)
     }
@@ -125,7 +125,8 @@ impl Decider {
     }
 
     fn drop_code(&mut self, why: &str) {
-        // Recording the code as spent saves later restarts from reading the WAL and the store just to check it again.
+        // Recording the `--continue-alone` code as invalid saves later restarts from reading the WAL and the store just
+        // to check it again.
         if self.unspent_code().is_some() && self.member().is_some_and(|local| local.view.has_data()) {
             self.persisted.member.spent_code.clone_from(&self.flags.recovery_code);
         }

@@ -11,21 +11,23 @@ use super::{FixedFlags, HOSTS, SECOND, SPARE, TICK, Volume, World};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum AddressConflict {
-    /// Old copies of production's volumes start at the retired addresses.
+    /// Old copies of the production cluster's volumes start at addresses that it has moved away from.
     OldCopies,
-    /// An old copy at a retired address went through a forced recovery with a release that kept no record of it.
+    /// An old copy of a member, at an address that the cluster no longer uses, went through a forced recovery with a
+    /// release that kept no record of it.
     UnrecordedForce,
-    /// An old copy at a retired address is recovered with `--continue-alone`.
+    /// An old copy of a member, at an address that the cluster no longer uses, is recovered with `--continue-alone`.
     RemovedSurvivor,
-    /// An unrelated cluster was bootstrapped at the retired addresses.
+    /// An unrelated cluster was bootstrapped at addresses that the production cluster has moved away from.
     Unrelated,
-    /// A snapshot was restored on a minority of production's hosts and on the spare host.
+    /// A snapshot was restored on a minority of the production cluster's hosts, and on one host outside that cluster.
     Restored,
-    /// A member that is merely partitioned is given its recovery code, while its peers keep writing the shared backup.
+    /// A member that is merely partitioned is given its `--continue-alone` code, while its peers keep writing the
+    /// shared backup.
     PartitionedSurvivor,
     /// After a power failure, one host has the data directory of an earlier trial instead of its own volume.
     WrongVolume,
-    /// After a power failure, a member with an old recovery code in its flags has a damaged WAL.
+    /// After a power failure, a member with an old `--continue-alone` code in its flags has a damaged WAL.
     OldCode,
 }
 
@@ -67,8 +69,8 @@ impl World {
             match self.random.random_range(0..4) {
                 0 => self.cut_power(),
                 1 => self.stop(host),
-                // No extra partition in this case: a majority that cannot write its backup looks lost, and the recovery
-                // code then correctly takes effect.
+                // Add no partition if a partitioned member already has `--continue-alone`: a majority that cannot write
+                // its backup looks lost, and the flag then correctly takes effect.
                 2 if conflict != PartitionedSurvivor => self.partition_or_heal(host, other),
                 _ => {}
             }
@@ -86,8 +88,8 @@ impl World {
         }
     }
 
-    /// Deletes `auto.json` on all hosts, as if the cluster had been bootstrapped outside auto mode or by an earlier
-    /// release.
+    /// Deletes `auto.json`, and with it the record of the cluster's token and forced recoveries, on all hosts. The
+    /// cluster then looks as if it was bootstrapped without `--initial-cluster-state=auto` or by an earlier release.
     pub fn drop_lineages(&mut self) {
         self.count("clusters without a lineage", 0);
         self.cut_power();

@@ -1,5 +1,5 @@
-//! The simulated backup. Each cluster history writes its own timeline, and initial members choose a restore point with
-//! the real code.
+//! The simulated backup. Each cluster history writes its own timeline (a separate sequence of revisions in the backup),
+//! and initial members choose a restore point with the real code.
 
 use rand::Rng;
 
@@ -13,7 +13,8 @@ use crate::cluster::start::inputs::{BackupContent, BackupEnd};
 #[derive(Default)]
 pub(super) struct SimulatedBackup {
     summary: BackupSummary,
-    /// For each timeline, the history that wrote it and the writes that it contains.
+    /// For each timeline (one cluster history's part of the backup), which history wrote it and the writes that it
+    /// contains.
     contents: Vec<(GroundTruth, Vec<usize>)>,
     /// The production cluster's `--accept-restore` code.
     pub code: Option<String>,
@@ -63,7 +64,8 @@ impl World {
         backup.contents[index].1 = writes;
     }
 
-    /// Returns the backup timelines that a forced recovery on this host replaces.
+    /// Returns the ends of the backup timelines (per-history sequences of revisions) that a forced recovery on this
+    /// host supersedes.
     pub fn timelines_of(&self, host: usize) -> Vec<TimelineEnd> {
         let (Some(backup), Some(own)) = (self.backup_of(host), &self.hosts[host].volume.data) else {
             return Vec::new();

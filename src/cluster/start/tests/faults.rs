@@ -89,8 +89,8 @@ impl World {
             return self.return_volume(host);
         }
         match self.random.random_range(0..5) {
-            // Do not clone a clone. It could be an old copy of this host's own directory, which raft survives only
-            // under the conditions in `roll_back`.
+            // Do not clone a volume that is itself a clone. It could be an old copy of this host's own directory, which
+            // raft survives only while all other members have the whole log.
             0 if host != other && self.hosts[other].original.is_none() => {
                 self.count("clones", host);
                 let clone = self.copy_of(other);

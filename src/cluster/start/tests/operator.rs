@@ -33,8 +33,9 @@ impl World {
             let mut reasons = self.reasons();
             reasons.shuffle(&mut self.random);
             let mut remedies = [Self::repair, Self::accept_loss, Self::give_up_data];
-            // Vary the order of the remedies in later steps. A survivor may know more than the member whose message
-            // names it, and keep refusing its code.
+            // Vary the order of the remedies in later steps, to avoid getting stuck. A member may know more than the
+            // peer whose message recommends recovering it, and keep refusing the `--continue-alone` code from that
+            // message.
             remedies.rotate_left(if step > MAX_STEPS / 2 { step % 3 } else { 0 });
             let has_acted =
                 remedies.iter().any(|remedy| reasons.iter().any(|(host, text)| remedy(self, *host, text)));
@@ -45,8 +46,8 @@ impl World {
         panic!("promise 9: the advice does not help {}", self.describe());
     }
 
-    /// Sets a random recovery code from the messages on all hosts, without checking on the missing members. The code
-    /// may be long outdated when a process reads it.
+    /// Picks a random `--continue-alone` code from the members' messages and sets it on all hosts, without checking on
+    /// the missing members. The code may be long outdated when a process reads it.
     pub fn use_a_code(&mut self) -> bool {
         let reasons = self.reasons();
         let codes: Vec<_> =
@@ -64,8 +65,8 @@ impl World {
         true
     }
 
-    /// Restarts `host` with the recovery code that follows `prefix` in its own message. Returns `false` if there is
-    /// none.
+    /// Restarts `host` with the `--continue-alone` code that follows `prefix` in its own wait message. Returns `false`
+    /// if there is none.
     pub fn use_the_code_of(&mut self, host: usize, prefix: &str) -> bool {
         let reasons = self.reasons();
         let own = reasons.iter().filter(|(at, _)| *at == host);
@@ -98,7 +99,8 @@ impl World {
             .as_ref()
             .and_then(|own| own.stored_members.iter().find(|it| it.id == own.id).copied());
         let home = holder.map(|entry| entry.address % HOSTS).filter(|home| *home != host);
-        // When no quorum is reachable, the message omits `member update` and links to the manual, which describes it.
+        // When no quorum is reachable, the message about a changed address omits `member update` and links to the
+        // manual, which describes it.
         let moved =
             id("member update ").or(holder.map(|it| it.id).filter(|_| text.contains("old URL, or see")));
         if home.is_some() && text.contains("volume") && self.hosts[host].original.is_some() {
@@ -149,7 +151,7 @@ impl World {
         } else if let Some(code) = words_after(text, "--accept-restore=").choose(&mut self.random) {
             self.count("points accepted", host);
             self.backup.as_mut().expect("a point is in a backup").code = Some((*code).to_owned());
-            // The real message says to first stop any cluster that writes to the backup.
+            // The message that offers `--accept-restore` says to first stop any cluster that writes to the backup.
             self.wipe_serving_clusters();
         } else if text.contains("To keep this side") && self.random.random() {
             self.count("waiting sides kept", host);
@@ -225,7 +227,8 @@ impl World {
     }
 
     fn give_up_data(&mut self, host: usize, text: &str) -> bool {
-        // Both linked sections of the manual say to wipe the member.
+        // Phrases in a wait message that tell the operator to wipe the member. The last two are links to sections of
+        // the manual that say so.
         let says_so = [
             "move its data aside",
             "this member with an empty data",

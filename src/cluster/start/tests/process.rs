@@ -34,7 +34,8 @@ pub(super) struct SimulatedProcess {
     /// The step that the process is executing. It finishes at `busy_until`.
     pub step: NextStep,
     busy_until: u64,
-    /// The addresses that the process has yet to poll, each with a flag for whether it came from the service.
+    /// The addresses that the process has yet to poll, each with a flag for whether it came from
+    /// `--initial-cluster-service`.
     pending: Vec<(usize, bool)>,
     responses: Vec<PeerResponse>,
     backup: Option<BackupContent>,

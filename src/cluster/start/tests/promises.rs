@@ -18,13 +18,14 @@ pub(super) struct Facts {
     revisions: BTreeMap<(u64, i64), usize>,
     /// The members whose removal a leader has committed.
     removed: Vec<u64>,
-    /// The ID of each recovery by `--continue-alone` that was not a drill, with the writes that it kept.
+    /// The ID of each recovery by `--continue-alone` that was not a rehearsal on a copy, with the writes that it kept.
     recoveries: Vec<(u64, Vec<usize>)>,
     /// For each pair of hosts that serve different histories without reporting it, when that started.
     forks: BTreeMap<(usize, usize), u64>,
     /// When the network last dropped or misrouted a poll request.
     pub disturbed_at: u64,
-    /// For each fenced host, the resume code of the conflicting cluster, and when the fence was last checked.
+    /// For each host that a split brain has stopped, the `--resume` code that lets it serve again, and when this was
+    /// last checked.
     fences: [Option<(u64, u64)>; HOSTS],
     /// The codes that any process has had in `--resume`.
     resumed: Vec<u64>,
@@ -164,8 +165,8 @@ impl World {
         joined.map(lost_in).min().flatten()
     }
 
-    /// Checks that a member fences itself only in the two exceptions to promise 1, and serves again only after
-    /// `--resume`.
+    /// Checks that a split brain stops a member only if `--continue-alone` has abandoned its history or it has always
+    /// run alone, and that it serves again only after `--resume`.
     fn check_fence(&mut self, host: usize) {
         let SimulatedHost { volume, mounted_at, resume, .. } = &self.hosts[host];
         self.facts.resumed.extend(resume.filter(|code| !self.facts.resumed.contains(code)));
@@ -190,8 +191,8 @@ impl World {
                     "promise 9: {host} resumes unasked {}",
                     self.describe()
                 );
-                // The resumed side does not know which revisions the conflicting cluster has used, so it may reuse
-                // them.
+                // A side of a split brain that was restarted with `--resume` does not know which revisions the other
+                // side has used, so it may reuse them.
                 self.facts.revisions.clear();
             }
             _ => {}

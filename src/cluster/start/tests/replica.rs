@@ -5,8 +5,8 @@ use crate::backup::TimelineEnd;
 use crate::cluster::start::persisted::LastWrite;
 use crate::cluster::start::report::{ClusterView, ListedMember};
 
-/// The number that represents the standby's name. The number in `STANDBY_NAME` cannot be used, because it is also a
-/// host's.
+/// Simulated member names are stored as numbers, and this one stands for the standby (permanent learner) `dr-3`. The 3
+/// in that name cannot be used, because it is also a host's number.
 pub(super) const STANDBY: usize = 200 + SPARE;
 const STANDBY_NAME: &str = "dr-3";
 
@@ -62,7 +62,8 @@ pub(super) struct GroundTruth {
     /// Identifies a period in which no revision may be reused. A forced recovery and a restore from the backup keep the
     /// epoch.
     pub epoch: u64,
-    /// Identifies the history. It changes whenever a new timeline of the backup starts.
+    /// Identifies one sequence of committed log entries. It changes whenever the backup starts a new timeline (a
+    /// separate sequence of revisions).
     pub history: u64,
     pub replaces: Vec<TimelineEnd>,
 }

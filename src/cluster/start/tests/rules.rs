@@ -167,7 +167,8 @@ fn restart_awaits_initial_members_only_if_always_alone() {
         }
     };
     assert_eq!(awaited(&[]), [url(1), url(2)].into());
-    // A member that once had peers does not wait. Its cluster was resized to one member, or recovered from this one.
+    // A single member that once had peers does not wait for them at a restart. Its cluster was resized to one member,
+    // or this member went through a forced recovery.
     assert_eq!(awaited(&[8, 9]), [].into());
 }
 

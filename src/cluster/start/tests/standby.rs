@@ -1,5 +1,5 @@
-//! Runs the simulation with a standby named `dr-3` on the spare host: first with ordinary faults, and then with the
-//! loss of all voters.
+//! Runs the startup simulation with a standby (a permanent learner) named `dr-3` on an extra host: first with ordinary
+//! faults, and then with the loss of all voters.
 
 use rand::Rng;
 

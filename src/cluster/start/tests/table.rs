@@ -1,4 +1,5 @@
-//! Runs each row of the table of outcomes in `docs/internals/start.md`, from both sides.
+//! Tests each row of the table in `docs/internals/start.md` that says what two members do when they find each other,
+//! from the perspective of both members.
 
 use super::rules::{decide_in, initial_member, response, settings};
 use crate::cluster::start::history::Lineage;
@@ -9,7 +10,8 @@ use crate::cluster::start::{
     LocalMember, MemberReport, NextStep, StartFlags,
 };
 
-/// The member IDs of A and B in the table, which are also the numbers of their hosts.
+/// The IDs of the members A and B in the table of outcomes in `docs/internals/start.md`. They are also the numbers of
+/// their hosts.
 const A: u64 = 1;
 const B: u64 = 2;
 const THIRD: u64 = 3;
@@ -92,7 +94,8 @@ fn views(case: &str) -> (ClusterView, ClusterView) {
 }
 
 impl Side {
-    /// Creates one side of a row. Both sides have the same `--initial-cluster`, which lists only B.
+    /// Creates one of the two members, A or B, that meet in a test case. Both have the same `--initial-cluster`, which
+    /// lists only B.
     fn new(view: ClusterView, state: &str) -> Self {
         let (token, initial_members) =
             (view.token().cloned().unwrap_or_default(), vec![initial_member(B as usize)]);
@@ -122,7 +125,7 @@ impl Side {
 
     fn outcome(mut self, other: MemberReport) -> &'static str {
         let (directory, responses) = (Directory::Member(Box::new(self.own)), [response(other)]);
-        // A conflict is reported only in the second round that finds it.
+        // Decide twice, because a split brain is reported only by the second consecutive decision that finds it.
         for _ in 0..2 {
             match decide_in(&directory, &mut self.decider, &responses, &BackupContent::Empty) {
                 NextStep::Stop if self.decider.persisted.removed_id.is_some() => return "leaves",

@@ -32,7 +32,7 @@ pub(super) fn applies_to(name: &GeneralName<'_>) -> bool {
     matches!(name, DNSName(_) | IPAddress(_) | URI(_) | RFC822Name(_))
 }
 
-/// Returns all constraints, both permitted and excluded.
+/// Returns all name constraints of a CA, both permitted and excluded.
 pub(super) fn all_constraints<'a>(
     limits: &'a NameConstraints<'a>,
 ) -> impl Iterator<Item = &'a GeneralName<'a>> {

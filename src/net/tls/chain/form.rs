@@ -74,8 +74,8 @@ pub(super) fn unknown_critical<'a>(certificate: &'a X509Certificate<'_>) -> Opti
     certificate.extensions().iter().find(|extension| extension.critical && !is_known(extension))
 }
 
-/// Checks whether certificate policies could invalidate a path through this certificate. No flag requires a policy, so
-/// only the policy constraints and policy mappings extensions can do so.
+/// Checks whether certificate policies could invalidate a certification path through this certificate. Decklog has no
+/// setting that requires a policy, so only the policy constraints and policy mappings extensions can do so.
 pub(super) fn requires_policy_validation(certificate: &X509Certificate<'_>) -> bool {
     certificate.extensions().iter().any(|extension| match extension.parsed_extension() {
         ParsedExtension::PolicyConstraints(limits) => limits.require_explicit_policy.is_some(),

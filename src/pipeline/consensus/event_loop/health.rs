@@ -1,6 +1,7 @@
-//! Connects the event loop to the rules in `consensus/health`. On each tick, the loop gathers the facts, exchanges
-//! reports with its peers, and acts on the verdict: a degraded leader transfers leadership, and a degraded follower
-//! lets other members campaign first. A leader with `--avoid-leading` also transfers leadership.
+//! Connects the event loop to the rules in `consensus/health`. On each tick, the loop evaluates this member's disk
+//! health, exchanges health reports with its peers, and acts on the result. If its disk is full, failing or stalled
+//! (*degraded*), a leader transfers leadership, and a follower lets other members campaign first. A leader with
+//! `--avoid-leading` also transfers leadership.
 
 use std::time::Instant;
 
@@ -28,15 +29,15 @@ pub(super) struct LoopHealth {
     avoid_leading: AvoidLeading,
     /// This member's applied index at the last tick, which its heartbeats report.
     applied: LogIndex,
-    /// The degraded followers that this leader's quorum did not need at the last tick.
+    /// The followers with a full, failing or stalled disk that this leader's quorum did not need at the last tick.
     dispensable: Vec<MemberId>,
-    /// The leader's report, if one has arrived since the last tick.
+    /// The health report from the leader's latest heartbeat, if one has arrived since the last tick.
     leader_report: Option<LeaderReport>,
     leader_commit: LogIndex,
 }
 
 /// Wraps the transport to add health reports to heartbeats and their responses, count refused proposals, and suppress
-/// the pre-votes of a degraded member.
+/// this member's pre-votes while it has a full, failing or stalled disk.
 pub(super) struct ReportingNetwork<'a> {
     pub transport: &'a mut dyn Transport,
     pub health: &'a LoopHealth,
@@ -51,7 +52,8 @@ impl Network for ReportingNetwork<'_> {
         let LoopHealth { verdict, applied, dispensable, .. } = self.health;
         match message.get_msg_type() {
             MessageType::MsgHeartbeatResponse if !self.refusals.count(&message) => {
-                // Report at least `Slow` if this iteration has stalled, because the verdict predates its fsync.
+                // Report a disk health of `Slow` or worse if this loop iteration has stalled, because the health was
+                // last evaluated before the iteration's fsync.
                 let best = self.stall_detector.stalled_for().map_or(DiskHealth::Good, |_| DiskHealth::Slow);
                 let (disk_health, avoids_leading) = (verdict.disk_health.max(best), self.avoids_leading);
                 FollowerReport { disk_health, disks: self.disks, avoids_leading }.add_to(&mut message);
@@ -65,8 +67,8 @@ impl Network for ReportingNetwork<'_> {
                 let peers_have_quorum = dispensable.contains(&MemberId(message.to));
                 LeaderReport { progress, peers_have_quorum }.add_to(&mut message);
             }
-            // Drop a degraded member's pre-vote request. Raft has still forgotten its leader, so this member votes for
-            // another candidate immediately.
+            // Drop the pre-vote request of a member with a full, failing or stalled disk. Raft has still forgotten its
+            // leader, so this member votes for another candidate immediately.
             MessageType::MsgRequestPreVote if verdict.defers_campaign => return,
             _ => {}
         }
@@ -91,8 +93,8 @@ impl Loop {
         }
     }
 
-    /// Updates the health verdict on each tick, and transfers leadership if the verdict calls for it. After a stalled
-    /// iteration, waiting messages are handled first, because they may announce a new leader.
+    /// Evaluates this member's health on each tick, and transfers leadership if a disk fault or stall calls for it.
+    /// After a stalled iteration, waiting messages are handled first, because they may announce a new leader.
     pub(super) fn check_health(&mut self, now: Instant) {
         let (disks, leader_report, applied) =
             (self.disk_facts(), self.take_report(), self.progress.applied().index);
@@ -109,8 +111,9 @@ impl Loop {
                 record.record_leader_report(applied, peers_have_quorum);
             }
         });
-        // Distrust the followers' reports only after the first of consecutive stalls. A leader whose every fsync is
-        // slow would otherwise never trust a report, and never find a successor.
+        // After the loop has stalled on its disk, distrust the followers' disk health reports, but only for the first
+        // of consecutive stalls. A leader whose every fsync is slow would otherwise never trust a report, and never
+        // find a successor.
         if disks.loop_stalled && !self.health.verdict.should_transfer {
             self.node.mark_reports_slow();
         }
@@ -156,15 +159,16 @@ impl Loop {
         is_due
     }
 
-    /// Consumes the leader's latest report. Returns the leader's applied index, and whether the other voters form a
-    /// majority without this member. Returns `None` if there is no new report or the leader is blocked.
+    /// Consumes the health report from the leader's latest heartbeat. Returns the leader's applied index, and whether
+    /// the other voters form a majority without this member. Returns `None` if there is no new report or the leader is
+    /// blocked on its store.
     fn take_report(&mut self) -> Option<(LogIndex, bool)> {
         let (report, commit) = (self.health.leader_report.take()?, self.health.leader_commit);
         match report.progress {
             LeaderProgress::Applied(applied) => Some((applied, report.peers_have_quorum)),
             LeaderProgress::Blocked => None,
-            // Without a report, the commit index stands in for the applied index. A committed entry that this member
-            // lacks also proves that its peers form a majority.
+            // If the leader does not report its applied index, use its commit index instead. A committed entry that
+            // this member lacks also proves that its peers form a majority.
             LeaderProgress::Unreported => Some((commit, commit > self.node.last_entry().index)),
         }
     }

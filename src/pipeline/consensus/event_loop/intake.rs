@@ -53,8 +53,8 @@ impl Intake {
 }
 
 impl Loop {
-    /// Publishes whether `apply` is behind, and resumes the deferred proposals once it has caught up or they may no
-    /// longer wait.
+    /// Publishes whether `apply` is behind. Resumes the forwarded proposals that were deferred for that reason once
+    /// `apply` has caught up, or once this member has stopped leading or has a full, failing or stalled disk.
     pub(super) fn check_apply(&mut self) -> Result<(), Error> {
         let may_defer = self.may_defer();
         let (intake, applied) = (&mut self.intake, self.progress.applied().index);
@@ -102,8 +102,8 @@ impl Loop {
     }
 
     /// Records the latest term in which the sender voted. If the sender later starts from an old copy of its data
-    /// directory, it could vote twice in that term. This member's startup report then shows the sender that its WAL is
-    /// outdated.
+    /// directory, it could vote twice in that term. It learns the recorded term from this member at startup, and so
+    /// detects that its WAL is outdated.
     fn record_vote(&self, vote: &Message) {
         let mut votes = self.progress.votes.lock();
         votes.entry(vote.from).and_modify(|term| *term = vote.term.max(*term)).or_insert(vote.term);
@@ -128,7 +128,8 @@ impl Loop {
         Some(if is_futile { ConsensusError::NoSpace } else { ConsensusError::TooManyRequests })
     }
 
-    /// Applies `error_for_writes` to the proposals that waited for a leader, because a disk may have filled meanwhile.
+    /// Fails the proposals that waited for a leader and free no space, if a disk has filled meanwhile and this leader
+    /// now refuses ordinary writes.
     pub(super) fn check_queued_writes(&mut self) {
         if self.node.has_queued_proposals()
             && self.node.is_leader()
@@ -157,8 +158,8 @@ impl Loop {
     }
 
     /// Checks whether forwarded proposals may be deferred until `apply` catches up. A follower cannot append them, and
-    /// a degraded leader is about to transfer leadership. Either refuses immediately, so that the proposer can try the
-    /// next leader.
+    /// a leader with a full, failing or stalled disk is about to transfer leadership. Either refuses immediately, so
+    /// that the proposer can try the next leader.
     fn may_defer(&self) -> bool {
         self.node.is_leader() && !self.health.verdict.disk_health.is_degraded()
     }

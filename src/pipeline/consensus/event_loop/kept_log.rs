@@ -1,5 +1,5 @@
-//! The event loop's part in retaining WAL segments for lagging members: it sets the retention limit, and runs the
-//! thread that reads the segments.
+//! The event loop's part in retaining WAL segments for lagging members: it limits how many bytes are retained, and runs
+//! the thread that reads the retained segments.
 
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -10,8 +10,8 @@ use super::super::log::{FinishedLogRead, LogRead};
 use super::super::node::{Error, KeptLogLimit};
 use super::{Loop, LoopOptions};
 
-/// The minimum retention limit, in bytes. For a larger store, the limit is the store's size, because sending more
-/// entries than that costs more than a snapshot.
+/// The lowest limit on the bytes of WAL that are retained for lagging members. For a larger store, the limit is the
+/// store's size, because sending more entries than that costs more than a snapshot.
 const MIN_KEPT_BYTES: u64 = 256 << 20;
 /// The default of `--snapshot-catchup-entries`. A lower setting is taken to mean that unreachable members should get a
 /// snapshot, so no WAL segments are retained for them.

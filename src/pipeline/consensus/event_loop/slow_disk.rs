@@ -19,26 +19,29 @@ use super::super::extensions::DiskLatencies;
 use super::super::health::DiskHealth;
 use super::Loop;
 
-/// The leader is slow if its latency is at least this multiple of the follower's, and at least `MIN_DIFFERENCE` higher.
+/// The leader's disk counts as slow if its latency is at least this multiple of the fastest follower's, and also higher
+/// by at least `MIN_DIFFERENCE`.
 const SLOWDOWN_FACTOR: u32 = 4;
 const MIN_DIFFERENCE: Duration = Duration::from_millis(20);
 /// The store writes in bursts, so its busy and wait times per second are moving averages over about this many ticks.
 const AVERAGED_TICKS: u32 = 50;
 /// A leader's store counts as slow only if `apply` waits for it at least this long per second.
 const MIN_STORE_WAIT: Duration = Duration::from_millis(500);
-/// The leader must be slow for this many consecutive periods. Periods without an fsync are ignored.
+/// The leader transfers leadership once its disk has been slow for this many consecutive periods of one election
+/// timeout. Periods without an fsync are ignored.
 const SLOW_PERIODS: u32 = 10;
-/// The number of periods before a member may again transfer leadership because of a slow disk. Without this cooldown, a
-/// load that slows any leader would cause endless transfers.
+/// The number of election timeouts before a member may again transfer leadership because of a slow disk. Without this
+/// cooldown, a load that slows any leader would cause endless transfers.
 const COOLDOWN_PERIODS: u32 = 600;
-/// The number of periods before a failed leadership transfer is retried. Each attempt blocks writes.
+/// The number of election timeouts before a failed leadership transfer is retried. Each attempt blocks writes.
 const RETRY_PERIODS: u32 = 30;
 
 #[derive(Default)]
 pub(super) struct DiskComparison {
-    /// The start of the current period, with the total number and seconds of WAL fsyncs up to that time.
+    /// The start of the current disk comparison period, with the total number and seconds of WAL fsyncs up to that
+    /// time.
     period: Option<(Instant, u64, f64)>,
-    /// This member's latencies. The fsync latency is from the last period that had an fsync.
+    /// This member's disk latencies. The fsync latency is the mean over the last comparison period that had an fsync.
     pub local: DiskLatencies,
     store_wait: Duration,
     /// The slow disk that caused this member's last leadership transfer, and the successor's latency for that disk.
@@ -85,8 +88,8 @@ impl TransferPolicy {
         *self = Self { cooldown_periods: cooldown, ..Self::default() };
     }
 
-    /// Records a period as leader, and returns whether to transfer leadership now. `times` holds the latencies of the
-    /// leader and the fastest follower, if both are known for this period.
+    /// Records one disk comparison, which a leader makes once per election timeout, and returns whether to transfer
+    /// leadership now. `times` holds the latencies of the leader and the fastest follower, if both are known.
     fn period_as_leader(&mut self, times: Option<(Duration, Duration)>) -> bool {
         self.cooldown_periods = self.cooldown_periods.saturating_sub(1);
         self.has_tried &= self.cooldown_periods > 0;

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use crate::base::ids::{MemberId, Term};
 
-/// A successor must be ready in this many consecutive checks. One check runs per election timeout.
+/// Leadership is transferred only to a member that was ready to lead in this many consecutive checks. One check runs
+/// per election timeout.
 const READY_CHECKS: u32 = 10;
 /// The number of election timeouts after a transfer attempt, successful or not, before this member makes another.
 const COOLDOWN_TIMEOUTS: u32 = 600;
@@ -16,7 +17,8 @@ const COOLDOWN_TIMEOUTS: u32 = 600;
 #[derive(Default)]
 pub(crate) struct AvoidLeading {
     term: Term,
-    /// The successors that were ready at the last check, each with its number of consecutive passed checks in `term`.
+    /// The members that were ready to take over leadership at the last check, each with its number of consecutive
+    /// passed checks in `term`.
     streaks: Vec<(MemberId, u32)>,
     next_check: Option<Instant>,
     cooldown_until: Option<Instant>,

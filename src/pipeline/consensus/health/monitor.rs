@@ -1,6 +1,6 @@
-//! Holds the inputs to the health rules, and publishes the verdict. The event loop updates the inputs on each tick.
-//! While the loop is blocked on its disk, it can neither update them nor receive heartbeats, so another thread updates
-//! them and polls for a leader.
+//! Holds the inputs to the health rules, and publishes whether this member is healthy. The event loop updates the
+//! inputs on each tick. While the loop is blocked on its disk, it can neither update them nor receive heartbeats, so
+//! another thread updates them and polls for a leader.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use crate::base::ids::{LogIndex, MemberId, Term};
 
 #[derive(Debug, Default)]
 pub(crate) struct Health {
-    /// The facts and the last verdict. The lock is taken once per tick and once per health probe.
+    /// The inputs to the health rules and their last result. The lock is taken once per tick and once per health probe.
     record: Mutex<Record>,
     is_unhealthy: watch::Sender<bool>,
 }
@@ -34,9 +34,9 @@ pub(in crate::pipeline::consensus) struct Record {
     /// Applied indexes that leaders have reported and this member has not reached, each with its time of receipt.
     /// Oldest first.
     unapplied_reports: VecDeque<(Duration, LogIndex)>,
-    /// When the leader's last report stops counting as evidence.
+    /// When the applied index that the leader last reported stops counting as evidence that this member lags.
     report_expiry: Duration,
-    /// When the leader's last confirmation of a quorum without this member stops counting.
+    /// When the leader's last confirmation that the other voters form a quorum without this member expires.
     quorum_expiry: Duration,
 }
 
@@ -64,8 +64,8 @@ impl Health {
         self.fault().map_or_else(|| "this member is behind the leader".to_owned(), |fault| fault.to_string())
     }
 
-    /// Lets `observe` update the record, then evaluates the health rules and publishes the verdict. `applied` is this
-    /// member's applied index.
+    /// Lets `observe` update the inputs to the health rules, then evaluates the rules and publishes the result.
+    /// `applied` is this member's applied index.
     pub(in crate::pipeline::consensus) fn update(
         &self,
         now: Instant,
@@ -115,7 +115,8 @@ impl Record {
         }
     }
 
-    /// Discards the reports of earlier leaders. Called while this member is the leader.
+    /// Discards the progress and quorum reports from earlier leaders' heartbeats. Called while this member is the
+    /// leader.
     pub fn forget_leader(&mut self) {
         (self.report_expiry, self.quorum_expiry) = (Duration::ZERO, Duration::ZERO);
     }
@@ -134,7 +135,8 @@ impl Record {
         while self.unapplied_reports.front().is_some_and(|(_, index)| !has_report || *index <= applied) {
             self.unapplied_reports.pop_front();
         }
-        // Keep only one report older than the request timeout. One proves the lag, and this bounds the list.
+        // Of the leader's applied indexes that this member has not reached, keep only one that is older than the
+        // request timeout. One proves the lag, and this bounds the list.
         while self.unapplied_reports.get(1).is_some_and(|(received, _)| now - *received >= request_timeout) {
             self.unapplied_reports.pop_front();
         }

@@ -19,9 +19,11 @@ const USUAL_ENTRIES: usize = 5000;
 pub(super) struct EntriesOnDisk {
     /// The oldest entry that raft can see, if it precedes the entries in memory. Raft gets only its term.
     oldest: Option<LogIndex>,
-    /// The entries of the segments that are being sent to members. Each inner list is contiguous and not empty.
+    /// The entries of the WAL segments that are being sent to lagging members. Each inner list is contiguous and not
+    /// empty.
     loaded: Vec<Vec<WalEntry>>,
-    /// Raft has asked for an entry that is not loaded. In a cell, because raft asks through a shared reference.
+    /// Raft has asked for an entry that is not yet loaded from its WAL segment. In a cell, because raft asks through a
+    /// shared reference.
     has_missed: Cell<bool>,
 }
 
@@ -42,7 +44,7 @@ impl LogRead {
 }
 
 impl EntriesOnDisk {
-    /// The loaded entries from `index` to the end of their segment.
+    /// Returns the entries from `index` to the end of their WAL segment, if that segment is loaded.
     fn from(&self, index: u64) -> Option<&[WalEntry]> {
         self.loaded.iter().find_map(|segment| {
             let offset = usize::try_from(index.checked_sub(segment.first()?.index)?).ok()?;
@@ -83,7 +85,8 @@ impl RaftLog {
         self.on_disk.oldest.unwrap_or(self.base.index)
     }
 
-    /// Returns the lowest value that `oldest_offered` could take, given the segments on disk.
+    /// Returns the lowest index from which a member could catch up without a snapshot, using the entries in memory and
+    /// all WAL segments that are still on disk.
     pub(in super::super) fn oldest_available(&self) -> LogIndex {
         self.wal.oldest_entry().map_or(self.base.index, |oldest| oldest.min(self.base.index))
     }
@@ -99,8 +102,8 @@ impl RaftLog {
     }
 
     /// Truncates the WAL through `through`, except for the segments that `retention` keeps. The entries in memory may
-    /// start after `through`: a received snapshot replaces them immediately, but its marker in the WAL must remain
-    /// until the store has switched to that snapshot.
+    /// start after `through`: a received snapshot replaces them immediately, but the WAL record of that snapshot must
+    /// remain until the store has switched to it.
     pub(super) fn cut_disk(&mut self, through: LogIndex, retention: Option<Retention>) -> Result<(), Error> {
         // Release excess capacity: startup or a catch-up may have loaded a hundred times the usual number of entries.
         if self.entries.capacity() > 4 * self.entries.len().max(USUAL_ENTRIES) {

@@ -16,7 +16,7 @@ impl RaftLog {
     }
 
     /// Reserves WAL space for an entry that frees space or that other members already have. Unlike `reserve`, may use
-    /// the spare segment that is kept for a full disk.
+    /// the preallocated segment that is set aside for a full disk.
     ///
     /// # Errors
     /// `Full`, which changes nothing, or another disk error.

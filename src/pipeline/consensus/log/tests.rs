@@ -154,8 +154,8 @@ fn the_snapshot_marker_is_durable_immediately() {
     }
 }
 
-/// Regression test: the WAL segment with a received snapshot's marker was removed before the store had switched to that
-/// snapshot.
+/// Regression test: the WAL segment that records the receipt of a snapshot was removed before the store had switched to
+/// that snapshot.
 #[test]
 fn the_snapshot_marker_stays_until_the_store_has_the_snapshot() {
     let (disk, options) = (MemoryDisk::default(), WalOptions { segment_bytes: 512 });

@@ -48,13 +48,13 @@ pub(super) struct SnapshotBackoffs {
 /// A range of ticks in which no snapshot is created for one member, unless that member makes progress.
 pub(super) struct SnapshotBackoff {
     ticks: Range<u64>,
-    /// The last entry that the member had accepted when the transfer ended.
+    /// The last entry that the member had accepted when its snapshot transfer ended.
     matched: u64,
 }
 
 impl Node {
     /// Queues a membership change behind earlier ones. If this member is not the leader, the change fails, unless the
-    /// cluster is mixed and the change can be forwarded in etcd's entry format.
+    /// cluster may contain etcd members and the change can be forwarded in etcd's entry format.
     pub fn propose_change(&mut self, proposal: Proposal) {
         if !self.is_leader() {
             let has_etcd_form = |change: MemberChange| !matches!(change.kind, Some(Change::Mixed(_)));
@@ -172,7 +172,7 @@ impl Node {
                 let known = self.members.get(MemberId(member.id));
                 (role(known.is_some_and(|known| known.is_learner)), member.id)
             }
-            // This change affects no member, so use ID 0, which raft skips.
+            // A change to the state of the migration from etcd affects no member, so use ID 0, which raft skips.
             Some(Change::Mixed(_)) => (ConfChangeType::AddNode, raft::INVALID_ID),
             None => (ConfChangeType::AddNode, self.id.0),
         };
@@ -288,8 +288,8 @@ impl Node {
         let is_for_this_member = self.has_valid_addresses(&received.message)
             && !self.is_disputed(&received.message)
             && received.members.contains(self.id);
-        // Reserve WAL space for the snapshot's marker first, because raft cannot retract a snapshot that it has
-        // accepted.
+        // First reserve WAL space for recording the snapshot's receipt, because raft cannot retract a snapshot that it
+        // has accepted.
         let has_space = self.raw.mut_store().reserve_with_spares(0).is_ok();
         if !is_for_this_member || !has_space {
             tracing::warn!(

@@ -57,9 +57,9 @@ impl Node {
         if is_committed(message.index) && has_other_term(message.index, message.log_term) {
             return Some(message.index);
         }
-        // Next, compare the checksum in a probe. An uncommitted entry may differ, because the leader will overwrite it.
-        // If the index and term match, however, raft considers the logs equal up to that point, and would never repair
-        // the difference.
+        // Next, compare the entry checksum that the leader adds to an append while it probes this member's log. An
+        // uncommitted entry may differ, because the leader will overwrite it. If the index and term match, however,
+        // raft considers the logs equal up to that point, and would never repair the difference.
         if let Some(checksum) = EntryChecksum::in_probe(message)
             && (is_committed(checksum.index.0) || log.match_term(message.index, message.log_term))
             && self
@@ -80,8 +80,9 @@ impl Node {
         overlapping.into_iter().find(differs).map(|entry| entry.index)
     }
 
-    /// Adds a `RetentionHint` to each heartbeat, and an entry's checksum to each probe. A probe is an append to a
-    /// member whose log the leader does not know yet. That member compares the checksum with that of its own entry.
+    /// Adds to each heartbeat a hint about which entries to retain for lagging members, and to each probe an entry's
+    /// checksum. A probe is an append to a member whose log the leader does not know yet. That member compares the
+    /// checksum with that of its own entry.
     pub(super) fn with_extensions(&self, mut messages: Vec<Message>) -> Vec<Message> {
         let is_probe = |message: &Message| {
             let progress = self.raw.raft.prs().get(message.to);

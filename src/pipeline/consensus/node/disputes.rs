@@ -1,6 +1,7 @@
 //! Handles a *dispute*: the leader's log contradicts this member's. This happens only after some member was started
 //! from an old copy of its data. Either side may have the majority, so this member first ignores that leader and helps
-//! to elect another. It stops only if none is elected. A standby keeps running instead, and reports the conflict.
+//! to elect another. It stops only if none is elected. A standby (a permanent learner) keeps running instead, and
+//! reports the conflict.
 
 use raft::INVALID_ID;
 use raft::eraftpb::{Message, MessageType};
@@ -39,9 +40,10 @@ impl Node {
         }
     }
 
-    /// Checks whether a message must be ignored because it comes from the disputed leader, and is either a vote request
-    /// or from the disputed term or earlier. That member's other messages from later terms are accepted, because it may
-    /// by then follow a new leader. A standby that has detected divergence ignores all messages.
+    /// Checks whether a message must be ignored because it comes from a leader whose log contradicts this member's, and
+    /// is either a vote request or from that leader's term or earlier. That member's other messages from later terms
+    /// are accepted, because it may by then follow a new leader. A standby (a permanent learner) that has detected
+    /// divergence ignores all messages.
     pub(super) fn is_disputed(&self, message: &Message) -> bool {
         let campaigns =
             matches!(message.get_msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
@@ -50,7 +52,8 @@ impl Node {
         self.dispute.is_some_and(is_from_leader) || self.standby_conflict().is_some()
     }
 
-    /// Fails once the deadline for replacing the disputed leader has passed. A standby records the conflict instead.
+    /// Fails if a leader whose log contradicts this member's has not been replaced by the deadline. A standby (a
+    /// permanent learner) records the conflict instead.
     ///
     /// # Errors
     /// `OtherHistory` if no other leader was elected in time.
@@ -67,7 +70,8 @@ impl Node {
         Ok(())
     }
 
-    /// Ends the dispute once there is a different leader, or a leader in a later term.
+    /// Stops ignoring a leader whose log contradicted this member's, once there is a different leader or a leader in a
+    /// later term.
     pub(super) fn settle_dispute(&mut self) {
         let (term, leader) = (self.raw.raft.term, self.raw.raft.leader_id);
         self.dispute.take_if(|dispute| {

@@ -6,7 +6,8 @@ use raft::{INVALID_ID, StateRole};
 use super::{Error, Node};
 use crate::base::ids::MemberId;
 
-/// The first voter campaigns after this many ticks without a message from a leader whose connection broke.
+/// The remaining voter with the lowest ID campaigns after this many ticks without a message from a leader whose
+/// connection broke.
 const LOST_LEADER_TICKS: u64 = 2;
 /// The ticks between the early campaigns of successive voters, which campaign in ID order to avoid split votes.
 /// Members' ticks are not synchronized, so two ticks are needed to guarantee at least one tick between campaigns.
@@ -83,8 +84,8 @@ impl Node {
     }
 
     /// Makes a learner forget a leader that has been silent for two election timeouts, until the next heartbeat. A
-    /// learner never campaigns, so raft would report its last leader forever, but a standby must report the loss of its
-    /// voters.
+    /// learner never campaigns, so raft would report its last leader forever, but a standby (a permanent learner) must
+    /// report the loss of its voters.
     pub(crate) fn forget_silent_leader(&mut self) {
         if self.is_learner() && self.raw.raft.election_elapsed >= 2 * self.election_ticks {
             self.raw.raft.leader_id = INVALID_ID;

@@ -13,8 +13,8 @@ use super::{Error, Node};
 use crate::base::ids::{LogIndex, MemberId};
 use crate::storage::wal::Retention;
 
-/// The retention limit is multiplied by this factor while a member receives a snapshot and catches up after it. Without
-/// the extra entries, that member could need one snapshot after another.
+/// The limit on the WAL bytes retained for lagging members is multiplied by this factor while a member receives a
+/// snapshot and catches up after it. Without the extra entries, that member could need one snapshot after another.
 const SNAPSHOT_FACTOR: u64 = 4;
 /// The interval, in ticks, at which all loaded WAL segments are freed, so that none stays in memory for a member that
 /// has gone away.
@@ -48,8 +48,8 @@ pub(super) struct KeptLog {
     /// The oldest entry that any member needs, as computed by this member as leader or received in the last heartbeat.
     /// It is 0 after startup, which retains everything until a leader reports a value.
     needed: LogIndex,
-    /// The members that need a snapshot regardless of what is retained, as computed by this member as leader or
-    /// received in the last heartbeat.
+    /// The members that need a snapshot regardless of which WAL segments are retained, as computed by this member as
+    /// leader or received in the last heartbeat.
     needs_snapshot: Vec<MemberId>,
     is_reading: bool,
 }
@@ -77,7 +77,7 @@ impl Node {
         read
     }
 
-    /// Sends the entries that were read to the members that wait for them.
+    /// Sends the entries that were read from a WAL segment to the lagging members that wait for them.
     pub fn finish_log_read(&mut self, finished: Option<FinishedLogRead>) {
         self.retention.is_reading = false;
         if let Some(finished) = finished {
@@ -165,9 +165,9 @@ impl Node {
         members_needing_snapshot.map(|(id, _)| id).collect()
     }
 
-    /// Returns each member with its bit in a heartbeat's `RetentionHint`. During a membership change, the leader and a
-    /// follower may assign the bits differently. The bits only decide what is retained, so a wrong one costs at most a
-    /// snapshot.
+    /// Returns each member with its bit in the heartbeat's bitmap of members that need a snapshot. During a membership
+    /// change, the leader and a follower may assign the bits differently. The bits only decide which WAL segments are
+    /// retained, so a wrong one costs at most a snapshot.
     fn member_bits(&self) -> impl Iterator<Item = (MemberId, u64)> + use<> {
         let mut ids: Vec<_> = self.raw.raft.prs().iter().map(|(id, _)| MemberId(*id)).collect();
         ids.sort_unstable();
@@ -219,7 +219,7 @@ impl Node {
         RetentionHint { oldest, needs_snapshot }.add_to(heartbeat);
     }
 
-    /// Adopts the retention hint from a heartbeat of the current leader.
+    /// Adopts the hint in the current leader's heartbeat about which entries to retain for lagging members.
     pub(super) fn apply_retention_hint(&mut self, hint: RetentionHint) {
         self.retention.needed = hint.oldest.unwrap_or(NOTHING_NEEDED);
         self.retention.needs_snapshot = match hint.needs_snapshot {

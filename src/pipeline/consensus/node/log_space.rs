@@ -1,5 +1,5 @@
-//! Reserves WAL space before raft accepts an entry, and refuses entries that do not fit. Also protects the reserve that
-//! a follower with a full disk needs for deletions.
+//! Reserves WAL space before raft accepts an entry, and refuses entries that do not fit. Also keeps ordinary writes
+//! from using up the space that a follower with a full disk has reserved for deletions.
 
 use raft::StateRole;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -14,8 +14,9 @@ use crate::storage::wal::Shortage;
 
 /// The maximum bytes that the WAL needs for an entry in addition to its data.
 const ENTRY_OVERHEAD: usize = 64;
-/// The leader's log may run ahead of the followers that have free space by a full follower's reserve divided by this
-/// number. The last step can add another half of the reserve, and the remainder is left for deletions.
+/// A follower with a full disk has some space reserved for deletions. The leader's log may run ahead of the followers
+/// that have free space by that reserve divided by this number. The last step can add another half of the reserve, and
+/// the remainder is left for deletions.
 const LAG_DIVISOR: u64 = 4;
 
 impl Node {
@@ -86,15 +87,16 @@ impl Node {
         ProposalBatch::default()
     }
 
-    /// Checks whether every majority includes a follower with a full store. Further writes would use up that follower's
-    /// reserve, after which not even a deletion could be committed.
+    /// Checks whether every majority includes a follower whose store's disk is full. Further writes would use up the
+    /// space that this follower has reserved for deletions, after which not even a deletion could be committed.
     pub(crate) fn needs_full_follower(&self) -> bool {
         self.has_full_voter() && self.last_entry_of_majority_with_space().is_none()
     }
 
     /// Checks whether the voters with free space form a majority, but lag so far that writes are being committed
-    /// through a full follower instead. This happens when one of those voters freezes. Its last report counts for an
-    /// election timeout, which is long enough for large writes to use up the full follower's reserve.
+    /// through a follower with a full disk instead. This happens when one of those voters freezes. Its last disk health
+    /// report counts for an election timeout, which is long enough for large writes to use up the space that the full
+    /// follower has reserved for deletions.
     pub(crate) fn followers_with_space_lag(&self) -> bool {
         let max_lag = self.log().full_disk_reserve_bytes() / LAG_DIVISOR;
         let lags = |index| self.log().exceeds_after(index, max_lag);

@@ -15,8 +15,9 @@ impl Node {
         self.members.mixed().is_some()
     }
 
-    /// Encodes a batch as entry data, in etcd's format if the cluster is mixed. Also returns the callers' reply
-    /// channels. The command that ends mixed mode has no etcd equivalent, so it keeps Decklog's format.
+    /// Encodes a batch as entry data, in etcd's format if the cluster may contain etcd members. Also returns the
+    /// callers' reply channels. The command that finalizes the migration from etcd has no etcd equivalent, so it keeps
+    /// Decklog's format.
     pub(super) fn entry_of(&self, batch: ProposalBatch, sequence: u64) -> (Bytes, Replies) {
         let as_etcd = self.only_command(&batch).and_then(|command| etcd::encode_entry(command, sequence));
         let (native, replies) = batch.finish(self.id, sequence);
@@ -34,8 +35,8 @@ impl Node {
         Command::decode(batch.only_command().filter(|_| self.is_mixed())?.clone()).ok()
     }
 
-    /// Returns whether the message is a forwarded membership change, and if so, proposes it on the leader of a mixed
-    /// cluster. As in etcd, the change is dropped while another is pending.
+    /// Returns whether the message is a forwarded membership change. If so, proposes it, provided that this member
+    /// leads a cluster that may contain etcd members. As in etcd, the change is dropped while another is pending.
     pub(super) fn receive_change(&mut self, message: &Message) -> bool {
         let is_change = |data| matches!(etcd::unwrap(data), Some((EtcdEntryKind::ConfChange, _)));
         let is_proposal = message.get_msg_type() == MessageType::MsgPropose;

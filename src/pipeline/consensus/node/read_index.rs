@@ -72,7 +72,8 @@ impl Node {
             if self.is_leader() {
                 self.limit_round_to_quorum(&context);
             }
-            // Attach this member's term, which the leader needs for `is_quorum_with_sender`.
+            // Attach this member's term. If it is the leader's term and the two form a quorum, the leader can respond
+            // without a round of heartbeats.
             let term = ReaderTerm(self.term());
             if let Some(request) = self.raw.raft.msgs.last_mut()
                 && request.get_msg_type() == MessageType::MsgReadIndex

@@ -43,7 +43,7 @@ pub(crate) struct RefusalLog {
 }
 
 impl RefusalLog {
-    /// Counts `message` if it is a refusal, and returns whether it is one.
+    /// Counts `message` if it is the refusal of a forwarded proposal, and returns whether it is one.
     pub fn count(&mut self, message: &Message) -> bool {
         let Some(refusal) = Refusal::of(message) else { return false };
         match refusal.cause {
@@ -76,9 +76,9 @@ impl Node {
         self.ask_to_try_again(ProposalOrigin::of(proposal));
     }
 
-    /// Returns the error for a proposal that is refused for lack of space. A full leader transfers leadership if it
-    /// can, and the next leader may have space. The error is therefore `TooManyRequests`, which `Handle` retries,
-    /// unless no other leader would help.
+    /// Returns the error for a proposal that is refused for lack of space. A leader with a full disk transfers
+    /// leadership if it can, and the next leader may have space. The error is therefore `TooManyRequests`, which
+    /// `Handle` retries, unless no other leader would help.
     pub(crate) fn error_for_space(&self) -> ConsensusError {
         let is_final = self.is_leader()
             && (self.needs_full_follower() || self.ready_successors(DiskHealth::Unknown).is_empty());

@@ -12,10 +12,11 @@ use raft::eraftpb::{Message, MessageType};
 use super::Node;
 use crate::base::ids::MemberId;
 
-/// The longest pause between attempts to send entries to a degraded follower that the quorum does not need.
+/// The longest pause between attempts to send entries to a follower that has a full, failing or stalled disk, if the
+/// quorum does not need it.
 const MAX_PAUSE_TICKS: u64 = 100;
-/// The longest pause between attempts for a degraded follower that the quorum needs. It is short, because all writes
-/// wait for that follower's recovery.
+/// The longest pause between attempts to send entries to a follower that has a full, failing or stalled disk, if the
+/// quorum needs it. The pause is short, because all writes wait for that follower's recovery.
 const MAX_QUORUM_PAUSE_TICKS: u64 = 10;
 
 /// The attempts to send entries to a follower since it last accepted one.
@@ -23,13 +24,14 @@ const MAX_QUORUM_PAUSE_TICKS: u64 = 10;
 pub(super) struct Stall {
     /// The last entry that the follower has accepted.
     matched: u64,
-    /// The tick of the first attempt since the follower last accepted an entry.
+    /// The tick of the first attempt to send entries since the follower last accepted one.
     first_attempt: u64,
     last_attempt: u64,
 }
 
 impl Node {
-    /// Removes the entries from appends to degraded followers, if the next attempt to send entries is not yet due.
+    /// Removes the entries from appends to followers with a full, failing or stalled disk, if the next attempt to send
+    /// entries is not yet due.
     pub(super) fn pace_stalled_followers(&mut self, messages: &mut [Message]) {
         for message in messages {
             let to = MemberId(message.to);
@@ -51,15 +53,16 @@ impl Node {
         self.reports.get(&follower).is_some_and(|(report, _)| report.disk_health.is_degraded())
     }
 
-    /// Checks whether another attempt to send entries to a degraded follower is due, and records the attempt if so.
+    /// Checks whether another attempt to send entries to a follower with a full, failing or stalled disk is due, and
+    /// records the attempt if so.
     fn try_start_attempt(&mut self, follower: MemberId) -> bool {
         let (matched, now) = (self.matched(follower), self.ticks);
         let stall = match self.stalls.get(&follower) {
             Some(stall) if stall.matched == matched => *stall,
             _ => Stall { matched, first_attempt: now, last_attempt: now },
         };
-        // The pause lasts as long as the follower had been stalled at the last attempt, so it doubles with each
-        // attempt.
+        // The pause before resending entries lasts as long as the follower had been stalled at the last attempt, so it
+        // doubles with each attempt.
         let stalled = stall.last_attempt - stall.first_attempt;
         let pause =
             if stalled < self.election_ticks as u64 { 0 } else { stalled.min(self.max_pause(follower)) };

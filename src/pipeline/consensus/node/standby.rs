@@ -1,6 +1,7 @@
-//! The checks by which a standby detects that its voters have lost committed entries, as happens when they all start
-//! from old copies of their data. Raft assumes that this is impossible. Without these checks, the standby would
-//! acknowledge entries that the leader lacks, and every read barrier would succeed immediately on the abandoned data.
+//! The checks by which a standby (a permanent learner) detects that its voters have lost committed entries, as happens
+//! when they all start from old copies of their data. Raft assumes that this is impossible. Without these checks, the
+//! standby would acknowledge entries that the leader lacks, and every read barrier would succeed immediately on the
+//! abandoned data.
 
 use std::collections::VecDeque;
 
@@ -29,7 +30,8 @@ pub(super) struct StandbyChecks {
 }
 
 impl StandbyChecks {
-    /// Forgets the recorded rounds and restarts the divergence timer. Called when the leader or the term changes.
+    /// Forgets the recorded ReadIndex rounds, and how long the leader's read indexes have been below this member's
+    /// commit index. Called when the leader or the term changes.
     pub fn drop_rounds(&mut self) {
         self.rounds.clear();
         self.too_low_since = None;
@@ -37,7 +39,8 @@ impl StandbyChecks {
 }
 
 impl Node {
-    /// Enables divergence detection. Called before the first message if this member has `--standby`.
+    /// Enables the checks that detect when the voters have lost entries that this member has committed. Called before
+    /// the first message if this member has `--standby`.
     pub(crate) fn enable_standby_checks(&mut self) {
         self.standby.is_enabled = true;
     }
@@ -87,7 +90,7 @@ impl Node {
     ///
     /// One low index does not prove divergence: after a crash, a sole etcd voter responds before it has committed an
     /// entry in its new term. That commit takes one fsync. If the fsync is slow enough to matter, the standby forgets
-    /// the silent leader, which restarts the wait.
+    /// the silent leader, which restarts the timeout after which low indexes count as divergence.
     pub(super) fn accepts_read_index(&mut self, read: &ReadState) -> bool {
         if !self.is_standby() {
             return true;

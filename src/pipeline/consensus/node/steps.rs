@@ -149,8 +149,8 @@ impl Node {
     /// removed member's vote, and continue when the leader returns.
     fn may_deliver(&self, entry: &Entry) -> bool {
         let knows_commit = |id: &u64| {
-            // etcd does not report its commit index. In a mixed cluster, use `matched`, because the commit index has
-            // been sent to every member that has the entry.
+            // etcd does not report its commit index. If the cluster may contain etcd members, use each peer's match
+            // index instead, because the commit index has been sent to every member that has the entry.
             let known =
                 |peer: &raft::Progress| if self.is_mixed() { peer.matched } else { peer.committed_index };
             self.raw.raft.prs().get(*id).is_some_and(|progress| known(progress) >= entry.index)

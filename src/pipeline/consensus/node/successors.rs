@@ -13,8 +13,8 @@ use crate::state::members::size::is_wanted;
 
 /// The maximum number of committed entries that a member may lack and still be ready to become leader.
 const MAX_LAG: u64 = 100;
-/// A member whose report is older than this many ticks may have just crashed, so it is not preferred over one with
-/// `--avoid-leading`.
+/// A member whose disk health report is older than this many ticks may have just crashed, so it is not preferred as the
+/// next leader over one with `--avoid-leading`.
 const FRESH_TICKS: u64 = 3;
 
 impl Node {
@@ -29,7 +29,7 @@ impl Node {
     }
 
     /// Returns the best voter to transfer leadership to. If no voter is ready, falls back to the one with the most
-    /// entries, ranking degraded voters second and unresponsive voters last.
+    /// entries, ranking voters with a full, failing or stalled disk second and unresponsive voters last.
     pub fn best_successor(&self) -> Option<MemberId> {
         if let Some(&(ready, _)) = self.ready_successors(DiskHealth::Slow).first() {
             return Some(ready);
@@ -40,7 +40,8 @@ impl Node {
         let any_avoids_leading = voters.iter().any(|id| self.peer_avoids_leading(MemberId(id)));
         let ranks = candidates.map(|(id, peer)| {
             let id = MemberId(*id);
-            // A recent report also counts as a response, because raft clears `recent_active` once per election timeout.
+            // A recent disk health report also shows that the peer responds. `recent_active` is not enough, because
+            // raft clears it once per election timeout.
             let is_responsive = peer.recent_active || self.reports.contains_key(&id);
             let is_in_sync = peer.matched + MAX_LAG >= self.raw.raft.raft_log.committed;
             let is_preferred = any_avoids_leading && is_in_sync && self.is_preferred(id);
@@ -85,9 +86,10 @@ impl Node {
             .collect()
     }
 
-    /// Returns the degraded followers, provided that this leader has a majority of responsive voters without them.
-    /// Otherwise returns none. A follower trusts this result for a while, so it is never told before it is degraded:
-    /// members whose disks fill at the same time would all become unhealthy.
+    /// Returns the followers that report a full, failing or stalled disk, provided that this leader has a majority of
+    /// responsive voters without them. Otherwise returns none. Heartbeats tell these followers that the quorum does not
+    /// need them, and they trust that for a while. A follower is therefore never told before it has such a fault, or
+    /// members whose disks fill at the same time would all reject their clients.
     pub(crate) fn dispensable_followers(&self) -> Vec<MemberId> {
         let voters = self.members.voters();
         let counts =
@@ -103,16 +105,17 @@ impl Node {
         }
     }
 
-    /// Treats every follower as slow, at best, until its next report. Called after the loop has stalled on its disk:
-    /// reports age by ticks, which stop during a stall, and followers that share the disk will also have stalled.
+    /// Treats every follower's disk as slow, at best, until its next health report. Called after the loop has stalled
+    /// on its disk: reports age by ticks, which stop during a stall, and followers that share the disk will also have
+    /// stalled.
     pub(crate) fn mark_reports_slow(&mut self) {
         for (report, _) in self.reports.values_mut() {
             report.disk_health = report.disk_health.max(DiskHealth::Slow);
         }
     }
 
-    /// Discards follower reports that are older than one election timeout, or all reports if this member is not the
-    /// leader.
+    /// Discards the followers' disk health reports that are older than one election timeout, or all of them if this
+    /// member is not the leader.
     pub(super) fn expire_reports(&mut self) {
         let (is_leader, oldest) = (self.is_leader(), self.ticks.saturating_sub(self.election_ticks as u64));
         self.reports.retain(|_, (_, received)| is_leader && *received >= oldest);

@@ -73,7 +73,7 @@ fn entry(index: u64, bytes: usize) -> Entry {
     Entry { index, term: 2, data: vec![b'd'; bytes].into(), ..Entry::default() }
 }
 
-/// An append of these entries after [`BEGINNING`].
+/// Builds an append whose `entries` directly follow [`BEGINNING`], the position at which a new cluster's log starts.
 fn append(entries: Vec<Entry>) -> Message {
     let mut message = message(MessageType::MsgAppend);
     (message.index, message.log_term, message.commit) = (BEGINNING.index.0, BEGINNING.term.0, 1);
@@ -449,7 +449,7 @@ fn the_next_snapshot_waits_after_a_failed_transfer() {
 }
 
 /// Regression test: a leader reserved WAL space in each iteration, even without proposals. Once the total exceeded a
-/// segment, each iteration created another spare segment, until the next write or a full disk.
+/// segment, each iteration preallocated another segment, until the next write or a full disk.
 #[test]
 fn a_leader_without_proposals_reserves_no_space() {
     let mut leader = leader_of(&MemoryDisk::default(), 3);

@@ -44,8 +44,8 @@ impl Hub {
             }
             Err(error) => return Err(error),
         };
-        // A slice that reaches the hub's revision also includes watchers that need a later revision, and puts them back
-        // in sync.
+        // A store read that reaches the hub's revision also serves lagging watchers that need a later revision, and
+        // puts them back in sync.
         let last = if through < self.revision { through } else { Revision(i64::MAX) };
         let (group, mut index) = (self.ready_watchers(stream, from..=last), WatcherIndex::default());
         let cohorts = self.cohorts(&group);
@@ -57,8 +57,8 @@ impl Hub {
         for cohort in cohorts.iter().filter(|cohort| cohort.len() > 1) {
             self.share_events(&mut round, grouping, cohort[0], &cohort[1..]);
         }
-        // `collect_events` may have hit its limit before the end of the slice. The remaining changes are read again
-        // later.
+        // Event collection may have hit its size limit before the end of the changes that were read. The remaining ones
+        // are read again later.
         let end = rest.first().map_or(Revision(through.0 + 1), |next| next.at.main);
         let mut unsent = self.send_round(round, grouping, stream);
         unsent.sort_unstable();

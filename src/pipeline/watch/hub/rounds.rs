@@ -16,14 +16,14 @@ use crate::base::ids::Revision;
 use crate::base::memory;
 use crate::state::mvcc::{self, Change};
 
-/// The bounds for a round's event limit, which is one event per `MEMORY_PER_EVENT` bytes of the memory limit. A round
-/// that reaches its limit ends after the current revision. Larger rounds put more revisions into each response to a
-/// watcher that is behind, which saves CPU.
+/// The bounds for the number of events that are collected before a send (one *round*). Within them, the limit is one
+/// event per `MEMORY_PER_EVENT` bytes of the memory limit. A round that reaches its limit ends after the current
+/// revision. Larger rounds put more revisions into each response to a watcher that is behind, which saves CPU.
 const EVENTS_PER_ROUND: RangeInclusive<usize> = 32 << 10..=256 << 10;
 const MEMORY_PER_EVENT: usize = 16 << 10;
-/// A revision is never split, so a huge one can exceed a round's event limit. At this multiple of the limit, only
-/// `UNLIMITED_WATCHERS` watchers keep collecting, which ensures that each round makes progress. Any other watcher that
-/// matches a further event drops its events and catches up later.
+/// A revision is never split, so a huge one can exceed the limit on the events collected before a send. At this
+/// multiple of the limit, only a few watchers keep collecting, which ensures progress. Any other watcher that matches a
+/// further event drops its events and catches up later.
 const HARD_LIMIT_FACTOR: usize = 4;
 const UNLIMITED_WATCHERS: usize = 4;
 
@@ -32,10 +32,10 @@ const UNLIMITED_WATCHERS: usize = 4;
 pub(super) struct Round {
     /// The watchers for which events were collected.
     recipients: Vec<WatcherId>,
-    /// The watchers that had to drop their events because the round grew too large. They read them from the store
-    /// later.
+    /// The watchers that had to drop their events because too many were collected for one send. They read them from the
+    /// store later.
     deferred: Vec<WatcherId>,
-    /// The few watchers that keep collecting events, however large the round grows.
+    /// The few watchers that keep collecting events, however many have been collected for this send.
     unlimited: Vec<WatcherId>,
     /// For watchers that share their events with others: the header revision and the events of each response.
     shared: BTreeMap<WatcherId, Vec<(Revision, Arc<SharedEvents>)>>,
@@ -92,8 +92,8 @@ impl Hub {
                     }
                 }
             });
-            // Remove newly deferred watchers from the index. Their event list is empty, so the next change would
-            // otherwise admit them again in the middle of a revision.
+            // Remove the watchers that just had to drop their events from the index. Their event list is empty, so the
+            // next change would otherwise admit them again in the middle of a revision.
             for id in &round.deferred[deferred..] {
                 index.remove(&self.watcher_mut(*id).range, *id);
             }

@@ -30,7 +30,7 @@ fn has_openssl() -> bool {
 fn make_keys(dir: &std::path::Path, method: &str) {
     let new = match method {
         "ES256" => "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out private",
-        // Covers the SEC1 key format that older tools write.
+        // `ecparam` makes the tests cover the SEC1 key format, which older tools write.
         "ES384" => "ecparam -name secp384r1 -genkey -noout -out private",
         "ES512" => "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-521 -out private",
         "EdDSA" => "genpkey -algorithm ED25519 -out private",

@@ -18,8 +18,8 @@ use crate::wire::log::auth_change::Kind as Auth;
 use crate::wire::log::member_change::Kind as Change;
 use crate::wire::membershippb::{Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest};
 
-/// The defaults of three flags that etcd members consult when they apply an entry. For the first two, `apply` also
-/// takes this member's own flags into account.
+/// etcd's defaults for the learner limit, the minimum lease TTL and the bcrypt cost, which etcd members take from their
+/// flags when they apply an entry. For the first two, `apply` also takes this member's own flags into account.
 const MAX_LEARNERS: u64 = 1;
 const MIN_LEASE_TTL: i64 = 2;
 const BCRYPT_COST: u32 = 10;

@@ -19,8 +19,8 @@ use crate::wire::log::member_change::Kind as Change;
 
 /// Encodes a command as a wrapped etcd entry with the request ID `id`. Returns `None` if etcd has no such command.
 ///
-/// The entry loses `only_in_term`, because etcd's entries are valid in any term. Only the leader of that term may
-/// therefore append such a command.
+/// A command may be restricted to one raft term (`only_in_term`), but etcd's entries are valid in any term. Only the
+/// leader of that term may therefore append such a command.
 pub(crate) fn encode_entry(command: Command, id: u64) -> Option<Bytes> {
     let Command { kind, only_in_term, requester } = command;
     let (mut login, mut has_outer_txn) = (None, false);

@@ -9,8 +9,8 @@ use prost::{DecodeError, Message};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::request_op::Request;
 
-/// Twice the nesting depth that etcd accepts with its default `--max-txn-ops`. A limit is needed because each level
-/// uses stack space in `apply`.
+/// The maximum nesting depth of transactions: twice what etcd accepts with its default `--max-txn-ops`. A limit is
+/// needed because each level uses stack space in `apply`.
 const MAX_NESTED_TXNS: usize = 256;
 /// The protobuf field numbers in `TxnRequest`, followed by that of `request_txn` in `RequestOp`.
 const COMPARE: u32 = 1;

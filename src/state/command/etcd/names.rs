@@ -23,7 +23,8 @@ pub(crate) fn escape(name: Bytes) -> Bytes {
     text.into()
 }
 
-/// Reverses `escape`. A name that `escape` cannot have produced is returned unchanged.
+/// Restores the invalid UTF-8 bytes that `escape` replaced in a name. A name that `escape` cannot have produced is
+/// returned unchanged.
 pub(crate) fn unescape(name: Bytes) -> Bytes {
     let mut bytes = Vec::with_capacity(name.len());
     for character in String::from_utf8_lossy(&name).chars() {

@@ -12,8 +12,9 @@ const OLDEST_MINOR: u32 = 4;
 const NEWEST_MINOR: u32 = 7;
 
 impl EtcdPatch {
-    /// Returns the oldest and the newest etcd version that a cluster with this cluster version may run. Each rule has
-    /// changed only once, so comparing these two shows whether any versions in between differ.
+    /// Returns the oldest and the newest etcd version that a cluster with this cluster version may run. Each of etcd's
+    /// rules for applying entries has changed only once, so comparing these two shows whether any versions in between
+    /// differ.
     pub fn bounds(cluster_version: &str) -> [Self; 2] {
         let minor = cluster_version.split('.').nth(1).and_then(|minor| minor.parse().ok());
         let minor = minor.filter(|minor| *minor >= OLDEST_MINOR);
@@ -61,8 +62,8 @@ impl EtcdPatch {
         self.minor >= 6
     }
 
-    /// Checks whether this version has a rule. `first_patches` lists the first patch version with the rule for etcd
-    /// 3.4, 3.5, 3.6 and 3.7. Later minor versions always have it.
+    /// Checks whether this etcd version includes a change in behaviour. `first_patches` lists the first patch version
+    /// with that change for etcd 3.4, 3.5, 3.6 and 3.7. Later minor versions always include it.
     fn is_at_least(self, first_patches: [u32; 4]) -> bool {
         first_patches
             .get(self.minor.saturating_sub(OLDEST_MINOR) as usize)

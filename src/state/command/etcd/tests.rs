@@ -41,8 +41,8 @@ fn request_id_identifies_the_proposer_of_unmarked_entries() {
     );
 }
 
-/// Also pins the encoding of Decklog's two extra header fields, which mark the proposer and the added outer
-/// transaction.
+/// A transaction with a nested put is wrapped in an outer transaction. This test also pins the encoding of Decklog's
+/// two extra header fields, which mark the proposer and the added outer transaction.
 #[test]
 fn a_nested_put_gets_an_outer_transaction() {
     let txn =

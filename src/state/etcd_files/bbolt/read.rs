@@ -16,8 +16,8 @@ use super::{BRANCH, BUCKET, ELEMENT_BYTES, HEADER_BYTES, LEAF, MAGIC, META_BYTES
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 10..=16;
 /// The maximum depth of a tree. No valid tree is deeper, because every branch page has at least two elements.
 const MAX_DEPTH: usize = 64;
-/// Archive formats in which users may have stored a snapshot, for a helpful error. Each has the format's name, the
-/// command that unpacks it, and the offset and bytes of its signature.
+/// Archive formats in which users may have stored a snapshot, so that the error message can say how to unpack it. Each
+/// has the format's name, the command that unpacks it, and the offset and bytes of its signature.
 const ARCHIVES: [(&str, &str, usize, &[u8]); 6] = [
     ("gzip", "gunzip", 0, b"\x1f\x8b"),
     ("zip", "unzip", 0, b"PK\x03\x04"),

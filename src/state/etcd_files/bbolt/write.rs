@@ -105,7 +105,8 @@ impl Page {
                 // etcd counts the file size against its quota. To waste little space, a leaf grows by overflow pages
                 // until the last one is nearly full. bbolt splits the leaf when it next changes.
                 LEAF => unused > self.bytes / MAX_UNUSED_DIVISOR,
-                // A full branch gives its last child to the next page and must keep two, so it takes at least three.
+                // A branch page takes at least three children, because once full, it gives its last child to the next
+                // page and must keep two.
                 _ => self.elements.len() < 3,
             }
     }

@@ -43,7 +43,7 @@ pub(crate) struct EtcdWal {
 /// The locations of the last contiguous run of entries in the WAL.
 #[derive(Default)]
 struct Entries {
-    /// The index of the entry before the first one.
+    /// The raft index just before the first entry in `locations`.
     after: u64,
     locations: Vec<RecordLocation>,
 }
@@ -105,7 +105,7 @@ impl EtcdWal {
         Ok(Self { owner, hard_state, snapshot, earlier_snapshots, is_torn, segments, entries })
     }
 
-    /// Returns the index of the first entry. It is greater than `last` if there are no entries.
+    /// Returns the index of the WAL's first entry. If there are no entries, it is greater than the last index.
     pub fn first(&self) -> u64 {
         self.entries.after + 1
     }

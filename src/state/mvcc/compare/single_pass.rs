@@ -19,10 +19,10 @@ type Condition = (Option<CompareTarget>, Option<CompareResult>);
 type Operand = (i64, Bytes);
 
 struct SinglePass<'a> {
-    /// The compares whose range the pass has not reached yet, in descending order of start key.
+    /// The compares whose range the scan over the keys has not reached yet, in descending order of start key.
     waiting: Vec<&'a Compare>,
-    /// The compares that have succeeded for every key so far, grouped by condition and operand. The pass may already be
-    /// past the end of their ranges.
+    /// The compares that have succeeded for every key so far, grouped by condition and operand. The scan over the keys
+    /// may already be past the end of their ranges.
     open: BTreeMap<Condition, BTreeMap<Operand, Vec<&'a Compare>>>,
     failed: Vec<&'a Compare>,
 }

@@ -12,16 +12,16 @@ use crate::storage::{self, Store, StoredChange};
 
 #[derive(Default)]
 pub(in super::super) struct NewDigests {
-    /// The closed digests, in no particular order.
+    /// The finished digests (checksums of revision ranges), in no particular order.
     list: Vec<Digest>,
     written: DigestSequence,
     verified: DigestSequence,
-    /// The first change after the last compaction's revision. Verification skips earlier changes, because that
-    /// compaction covers them.
+    /// The first change after the last compaction's revision. The verification of stored values after startup skips
+    /// earlier changes, because that compaction covers them.
     first_uncompacted: FullRevision,
 }
 
-/// Builds digests from consecutive changes in store order.
+/// Builds digests (checksums of revision ranges) from consecutive changes in store order.
 #[derive(Default)]
 struct DigestSequence {
     open: Option<OpenDigest>,
@@ -47,18 +47,18 @@ impl DigestSequence {
         self.next = change.at.successor();
     }
 
-    /// Discards the open digest. The next digest starts after `revision`.
+    /// Discards the digest that is being built. The next digest starts after `revision`.
     fn restart_after(&mut self, revision: Revision) {
         *self = Self { open: None, next: self.next.max(FullRevision::new(revision.0 + 1, 0)) };
     }
 }
 
 impl NewDigests {
-    /// Takes the digests that the compaction at `through` may affect, in order. The compaction reads all other
-    /// revisions up to `through`, which also verifies them.
+    /// Takes the digests (checksums of revision ranges) that the compaction at `through` may affect, in order. The
+    /// compaction reads all other revisions up to `through` from the store, which also checks them for corruption.
     pub fn take_through(&mut self, through: Revision) -> Vec<Digest> {
-        // Discard the open digests. The compaction closes the newest block before it is full, and leaving that block
-        // without a digest makes a later compaction repack it.
+        // Discard the unfinished digests. The compaction closes the store's newest block before it is full, and leaving
+        // that block without a digest makes a later compaction repack it.
         self.written.restart_after(through);
         self.verified.restart_after(through);
         self.first_uncompacted = FullRevision::start_of(Revision(through.0 + 1));
@@ -69,11 +69,12 @@ impl NewDigests {
     }
 }
 
-/// Builds digests from the changes that are written to one store or verified in it. Only the thread that writes the
-/// store may use it.
+/// Builds digests (checksums of revision ranges) from the changes that are written to one store, or read from it to
+/// check for corruption. Only the thread that writes the store may use it.
 pub(crate) struct StoreDigester {
     backend: Arc<Backend>,
-    /// The changes still to verify. The range ends after the revision that was current when the digester was created.
+    /// The stored changes still to check for corruption. The range ends after the revision that was current when this
+    /// `StoreDigester` was created.
     unverified: std::ops::Range<FullRevision>,
 }
 
@@ -92,8 +93,8 @@ impl StoreDigester {
         changes.iter().for_each(|change| written.add(change, list));
     }
 
-    /// Verifies the next part of the values that startup did not read. Returns `true` while more remain. Must not be
-    /// called while a compaction is unfinished.
+    /// Checks the next part of the stored values for corruption, because startup did not read them. Returns `true`
+    /// while more remain. Must not be called while a compaction is unfinished.
     ///
     /// # Errors
     /// `Damaged`; I/O errors.

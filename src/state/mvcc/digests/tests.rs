@@ -1,5 +1,5 @@
-//! Tests that compactions that skip digests produce the same hashes, and keep the same changes, as compactions that
-//! read everything.
+//! Tests that compactions that skip unchanged revision ranges produce the same hashes, and keep the same changes, as
+//! compactions that read everything.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

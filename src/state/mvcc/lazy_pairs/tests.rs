@@ -133,8 +133,8 @@ async fn chunked_response_has_all_pairs() {
     assert!(matches!(output, Ok(RangeOutput::Complete(Reply::Whole(_)))));
 }
 
-/// The ranges overlap, and some need no deferred pairs. Each alone is small enough to be read at once, but all together
-/// are not.
+/// The transaction's ranges overlap, and some have no pairs left to read while the response is sent. Each range alone
+/// is small enough to be read at once, but all together are not.
 #[tokio::test]
 async fn ranges_of_a_transaction_share_one_stream() {
     let (_store, keyspace) = key_space(0..KEYS / 2);
@@ -220,7 +220,7 @@ fn a_compaction_waits_for_active_readers_only() {
     let mut compaction = Compaction::begin(&reader);
     assert!(compaction.step(usize::MAX).expect("no storage error"), "the removal waits");
     let second = part(&mut reading).len();
-    // Simulates a client that took too long.
+    // Replace the compaction pin with an expired one, to simulate a client that took too long.
     reading.pin = Some(old.view.backend.pins.pin(old.view.compacted, Instant::now()));
     while compaction.step(usize::MAX).expect("no storage error") {}
     assert!(compaction.removed() as usize >= KEYS);

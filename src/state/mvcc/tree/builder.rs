@@ -13,7 +13,7 @@ const QUEUED_BATCHES: usize = 16;
 
 #[derive(Default)]
 pub struct TreeBuilder {
-    /// The versions inserted before the second thread started. That thread continues on a clone of this tree.
+    /// The index built before the second inserting thread started. That thread continues on a clone of this tree.
     tree: Tree,
     count: usize,
     batch: VersionBatch,

@@ -20,7 +20,8 @@ pub struct Leaf {
     older: OlderVersions,
 }
 
-/// Maps each slot to the number that identifies its key in `OlderVersions`. Unused numbers follow the last slot.
+/// Maps each slot (a key's position in the leaf) to the stable number that identifies the key's superseded versions.
+/// Unused numbers follow the last slot.
 #[derive(Clone)]
 struct KeyNumbers([KeyNumber; LEAF_KEYS + 1]);
 
@@ -43,7 +44,7 @@ fn slot_number(slot: usize) -> KeyNumber {
     KeyNumber::try_from(slot).expect("a leaf has fewer than 256 slots")
 }
 
-/// A set of slots, with one bit for each.
+/// A set of slots (key positions in a leaf), with one bit for each.
 #[derive(Clone, Copy, Default)]
 struct SlotSet(u32);
 

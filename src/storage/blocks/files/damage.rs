@@ -40,7 +40,8 @@ impl BlockFiles {
         }
     }
 
-    /// Removes the corruption marker left by an earlier process. All values must have been verified first.
+    /// Removes the marker file by which an earlier process recorded that it had found corruption. All values must have
+    /// been verified first.
     pub fn clear_corruption_marker(&self) {
         if self.has_corruption_marker
             && let Err(error) = fs::remove_file(self.directory.join(CORRUPTION_MARKER))

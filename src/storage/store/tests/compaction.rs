@@ -108,8 +108,8 @@ fn a_compaction_reads_only_parts_of_transactions() {
     assert!(values <= 30, "{values} values were read to drop 20");
 }
 
-/// The first pass of a two-pass compaction leaves the deleted key's small put in the store, so it must also leave the
-/// tombstone.
+/// The first pass of a two-pass compaction may leave a small put of a deleted key in the store. It must then also leave
+/// the tombstone, or a crash would bring the key back.
 #[test]
 fn a_crash_between_two_passes_resurrects_no_key() {
     let directory = tempfile::tempdir().expect("a directory");

@@ -104,7 +104,8 @@ fn startup_prefers_summaries_to_blocks() {
     let (store, visited, half) = open_and_visit(directory.path()).expect("opened");
     assert_visited(&visited, &all);
     assert!(half > more + 50 && half < all.len(), "{half}");
-    // The file was truncated, so new summaries are written at offsets that the rows of old blocks still reference.
+    // The summary file was truncated, so new summaries are written at offsets that the rows of old blocks still
+    // reference.
     store
         .write(&StoreBatch { applied: position(9), changes: pairs(401..801), tables: Vec::new() })
         .expect("written");

@@ -55,8 +55,8 @@ impl LogFile {
         Ok(Self { path: path.to_owned(), file, access, mode, bytes, rotation, rotation_failed: None })
     }
 
-    /// Returns the file's last line, or only its end if it exceeds `TAIL_BYTES`. Returns `None` if the file is empty,
-    /// unreadable or not a regular file.
+    /// Returns the file's last line, or only its last 4 KiB (`TAIL_BYTES`) if it is longer. Returns `None` if the file
+    /// is empty, unreadable or not a regular file.
     pub fn last_line(&self) -> Option<String> {
         let metadata = self.file.metadata().ok().filter(fs::Metadata::is_file)?;
         let (mut file, mut tail) = (File::open(&self.path).ok()?, Vec::new());
@@ -106,8 +106,8 @@ impl LogFile {
             && self.rotation_failed.is_none_or(|failed| failed.elapsed() > ROTATION_PAUSE)
         {
             self.mode = rotation.move_aside()?;
-            // Return before the cleanup if reopening fails, because the old file is then still in use and must not be
-            // compressed.
+            // If reopening fails, return before rotated files are cleaned up, because the old file is then still in use
+            // and must not be compressed.
             self.reopen_if_rotated()?;
             self.rotation.iter().for_each(Rotation::clean_up);
         }

@@ -22,8 +22,8 @@ pub type IterationResult = Result<bool, consensus::Error>;
 pub type Iteration = fn(&mut Loop) -> IterationResult;
 
 thread_local! {
-    /// Channels on which a slow iteration's thread reports that an fsync has started, and waits for permission to
-    /// finish it. Unset on all other threads.
+    /// Channels on which the thread of a consensus loop iteration with a slow disk reports that an fsync has started,
+    /// and waits for permission to finish it. Unset on all other threads.
     static FLUSHES: OnceCell<(SyncSender<()>, Receiver<()>)> = const { OnceCell::new() };
 }
 

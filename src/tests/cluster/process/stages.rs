@@ -94,8 +94,8 @@ impl Process {
             let index = message.get_snapshot().get_metadata().index;
             let capture = self.captures.remove(&message.to);
             let Some(capture) = capture.filter(|capture| capture.position().index.0 == index) else {
-                // No capture matches the message, because this snapshot is already being sent. Report the extra
-                // transfer as failed.
+                // No captured snapshot matches this raft message, because this snapshot is already being sent. Report
+                // the extra transfer as failed.
                 self.handle.snapshot_sent(MemberId(message.to), false);
                 continue;
             };
@@ -155,7 +155,7 @@ impl Process {
         assert!(result.send(read.run()).is_ok(), "the loop has given up its read");
     }
 
-    /// Runs one iteration of the watch hub.
+    /// Runs one iteration of the watch hub, which sends events to watchers.
     pub fn run_hub(&mut self, now: Instant) {
         self.hub.turn(now).expect("no fault is injected here");
     }

@@ -123,8 +123,8 @@ fn nothing_changes_if_all_members_have_the_flag() {
     for seed in seeds(2) {
         let [with, without] = [all_ids().collect(), [].into()].map(|avoids_leading| {
             let mut cluster = Simulation { avoids_leading, ..cluster_for_seed(seed) };
-            // Ignore the event hash. It differs between the runs, because it includes the message field that reports
-            // the flag.
+            // Ignore the event hash. It differs between the runs with and without `--avoid-leading`, because it
+            // includes the message field that reports that flag.
             cluster.run();
             (cluster.now, cluster.sent, cluster.leaders, cluster.revisions)
         });

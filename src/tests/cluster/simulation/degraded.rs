@@ -32,7 +32,8 @@ const MAX_IDLE_ELECTIONS: usize = 2;
 const LARGE_VALUE_BYTES: usize = 1200;
 
 impl Simulation {
-    /// Runs the degraded phase on a cluster that has converged, and clears all faults afterwards.
+    /// Runs the degraded phase (lasting faults, first under load and then idle) on a cluster that has converged, and
+    /// clears all faults afterwards.
     pub(super) fn run_degraded(&mut self) {
         let count = *[0, 1, 1, 1, 2, 2].choose(&mut self.random).expect("there are counts");
         let faulty = self.committed.members.keys().copied().choose_multiple(&mut self.random, count);

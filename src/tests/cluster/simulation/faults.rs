@@ -104,7 +104,7 @@ impl Simulation {
         })
     }
 
-    /// Returns a random local fault other than a slow WAL.
+    /// Returns a random disk or `apply` fault other than a slow WAL.
     pub(super) fn random_local_fault(&mut self) -> LocalFault {
         match self.random.random_range(0..12) {
             0 => LocalFault::WalStalled,

@@ -29,13 +29,14 @@ const MAX_OUTAGE: u64 = 15 * SECOND;
 /// The longest stall that must not make a member unhealthy. It is below the request timeout even on the fastest clock,
 /// and leaves time to catch up.
 const MAX_SHORT_STALL: u64 = 58 * SECOND / 10;
-/// The duration of a long incident, which gives a leader enough time to compare its disk latencies with its followers'.
+/// The duration of a long incident (the single fault of a run), which gives a leader enough time to compare its disk
+/// latencies with its followers'.
 const LONG_INCIDENT: u64 = 25 * SECOND;
 /// The time within which the cluster must recover after an incident. It is long because a full WAL checks only every 30
 /// s whether its disk has free space again.
 const MAX_RECOVERY: u64 = 45 * SECOND;
-/// The number of combinations of fault and victim. The two counts are coprime, so this many consecutive seeds cover
-/// every combination.
+/// The number of combinations of fault and victim (which members get the fault). The two counts are coprime, so this
+/// many consecutive seeds cover every combination.
 pub const INCIDENTS: u64 = FAULTS * VICTIMS.len() as u64;
 const FAULTS: u64 = 13;
 const VICTIMS: [Victim; 4] = [Victim::Follower, Victim::Leader, Victim::All, Victim::Learner];
@@ -69,7 +70,7 @@ struct Incident {
     breaks_leader_links: bool,
 }
 
-/// What the checks have observed since the incident started.
+/// What the health and leadership checks have observed since the run's single fault started.
 #[derive(Default)]
 struct Observations {
     terms_before: usize,
@@ -101,9 +102,9 @@ impl Incident {
         self.victim == Victim::Leader && matches!(self.local_fault(), Some(LocalFault::ApplyLags(_)))
     }
 
-    /// Returns whether the victim's lag may stay just below the threshold for becoming unhealthy. A write also has to
-    /// reach the leader, so writes through the victim can time out repeatedly, as on a slow etcd member. A client is
-    /// then served only if it switches endpoints after a failure.
+    /// Returns whether the lag of the victim (the faulty member) may stay just below the threshold for becoming
+    /// unhealthy. A write also has to reach the leader, so writes through the victim can time out repeatedly, as on a
+    /// slow etcd member. A client is then served only if it switches endpoints after a failure.
     fn is_borderline(&self) -> bool {
         match self.local_fault() {
             Some(LocalFault::WalSlow(units)) => units.end > SECOND,
@@ -135,7 +136,8 @@ impl Incident {
             }
     }
 
-    /// Returns the time into the incident after which the victim must be unhealthy, or `None` if it may stay healthy.
+    /// Returns how long after the start of the fault the faulty member must be unhealthy, or `None` if it may stay
+    /// healthy.
     fn unhealthy_after(&self) -> Option<u64> {
         match self.local_fault().filter(|_| self.hits_one_voter() && !self.has_busy_leader())? {
             LocalFault::StoreFull | LocalFault::DiskFull => Some(2 * SECOND),
@@ -158,7 +160,8 @@ impl Incident {
             (_, Fault::Local(LocalFault::ApplyLags(_))) => 0,
             (Victim::All, Fault::Local(LocalFault::WalSlow(_) | LocalFault::StoreSlow(_))) => 0,
             // Some of the leader's fsyncs take longer than an election timeout, which causes an election. The member is
-            // only slow, not degraded, so it may win that election and later lose leadership again.
+            // slow, but not slow enough to report its disk as faulty, so it may win that election and later lose
+            // leadership again.
             (Victim::Leader, Fault::Local(LocalFault::WalSlow(_))) if self.is_borderline() => 3,
             // Each member's WAL runs out of space, and later finds free space, at a different time.
             (Victim::All, Fault::Local(local_fault)) if local_fault.fills_wal() => 4,
@@ -170,13 +173,14 @@ impl Incident {
 }
 
 impl Simulation {
-    /// Creates the cluster for `run_incident`: three voters, plus a learner if the seed makes a learner the victim.
+    /// Creates the cluster for `run_incident`: three voters, plus a learner if the seed makes a learner the faulty
+    /// member.
     pub fn for_incident(seed: u64) -> Self {
         Self { has_good_network: true, ..Self::new(seed, 3, (victim_of(seed) == Victim::Learner).into()) }
     }
 
-    /// Runs the incident that the seed selects, and checks health, leadership and the client's outage throughout.
-    /// Returns a hash of all events.
+    /// Runs the single-fault scenario that the seed selects, and checks health, leadership and the client's outage
+    /// throughout. Returns a hash of all events.
     pub fn run_incident(&mut self) -> u64 {
         self.run_until("no leader is elected", QUIET_UNITS, |cluster| cluster.revisions.len() > 5);
         let incident = self.start_incident();
@@ -186,8 +190,8 @@ impl Simulation {
             Observations { terms_before: self.leaders.len(), term_before, ..Observations::default() };
         let ends_at = incident.started_at + incident.units;
         while self.now < ends_at + 3 * SECOND || client.served_at < ends_at || observed.is_unhealthy {
-            // Inject no heavy entries if all members have the fault, because that would leave one member further behind
-            // than its peers.
+            // Make no entry count as huge (which holds back the entries after it) if all members have the fault,
+            // because that would leave one member further behind than its peers.
             if incident.victim != Victim::All {
                 self.inject_heavy_entry();
             }
@@ -243,8 +247,8 @@ impl Simulation {
             1 => return Fault::Crash,
             2 => LocalFault::WalStalled,
             3 => LocalFault::WalSlow(10..25),
-            // Use shorter fsyncs if all members are slow, because elections fail if every fsync takes as long as in the
-            // second range.
+            // Use shorter fsyncs if all members are slow, because elections fail if every fsync takes 0.3 to 1.5 s, as
+            // it does when only one member is slow.
             4 => LocalFault::WalSlow(if victim == Victim::All { 2..10 } else { 30..3 * SECOND / 2 }),
             5 => LocalFault::WalFull,
             6 => LocalFault::StoreSlow(self.random.random_range(3 * SECOND / 2..3 * SECOND)),

@@ -89,8 +89,8 @@ impl Simulation {
         self.machines[index].local_fault.as_ref().is_some_and(predicate)
     }
 
-    /// Makes a machine's current local fault, or the lack of one, visible to its process. Sets the signals that the
-    /// disk, the store's thread and the operating system would provide.
+    /// Makes a machine's current disk or `apply` fault, or the lack of one, visible to its process. Sets the signals
+    /// that the disk, the store's thread and the operating system would provide.
     pub(super) fn report_local_fault(&self, index: usize) {
         let machine = &self.machines[index];
         machine

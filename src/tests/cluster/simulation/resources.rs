@@ -35,8 +35,8 @@ pub(super) struct Traffic {
 }
 
 impl Simulation {
-    /// Checks that a member has no reserved WAL space and not too many spare segments. Called after each consensus loop
-    /// iteration.
+    /// Checks that a member has no reserved WAL space and not too many spare WAL segment files. Called after each
+    /// consensus loop iteration.
     pub(super) fn check_wal_space(&mut self, index: usize) {
         let (seed, machine) = (self.seed, &mut self.machines[index]);
         let (id, Some(process)) = (machine.id, &mut machine.process) else { return };

@@ -10,8 +10,9 @@ use crate::pipeline::watch::{WatchCreate, WatchOptions};
 use crate::tests::model::naive::NaiveModel;
 use crate::tests::model::sim::subscriber::Subscriber;
 
-/// The number of consecutive hub iterations without a response after which a client counts as caught up. While the hub
-/// reads old changes, many iterations can pass without an event for a given watcher.
+/// The number of consecutive iterations of the watch hub (which sends events to watchers) without a response after
+/// which a client counts as caught up. While the hub reads old changes, many iterations can pass without an event for a
+/// given watcher.
 const IDLE_ROUNDS: usize = 64;
 
 #[derive(Default)]

@@ -34,7 +34,7 @@ use crate::wire::etcdserverpb as pb;
 const ID: MemberId = MemberId(7);
 const OWNER: Owner = Owner { member: ID, cluster: ClusterId(8) };
 const SMALL_SEGMENTS: WalOptions = WalOptions { segment_bytes: 1024 };
-/// Watch hub limits that are small enough to make watchers fall behind.
+/// Limits for the watch hub (which sends events to watchers) that are small enough to make watchers fall behind.
 const LIMITS: HubLimits =
     HubLimits { queued_batches: 4, queued_sends: 3, changes_per_slice: 5, ..HubLimits::DEFAULT };
 
@@ -227,7 +227,7 @@ impl Member {
         self.node.term()
     }
 
-    /// Runs one iteration of the watch hub.
+    /// Runs one iteration of the watch hub, which sends events to watchers.
     pub fn run_hub(&mut self, now: Instant) {
         self.hub.turn(now).expect("no fault is injected into reads");
     }

@@ -27,8 +27,8 @@ pub struct Promise {
 pub enum RenewalResult {
     NotRenewed,
     Promised,
-    /// The lease has an existing or proposed checkpoint. The client gets the promise only after this command has
-    /// cleared it.
+    /// The lease has an existing or proposed checkpoint. The client gets its renewal response only after this command
+    /// has cleared the checkpoint.
     ClearCheckpoint(Kind, Promise),
 }
 
@@ -90,7 +90,8 @@ impl Promises {
         });
     }
 
-    /// Drops the promises for revoked leases, and checks that every other lease has at least its promised time left.
+    /// Drops the expiry times promised to clients for revoked leases, and checks that every other lease has at least
+    /// its promised time left.
     pub fn check(&mut self, naive: &NaiveModel, leases: &Leases, now: Instant) {
         self.0.retain(|id, _| naive.leases.contains_key(id));
         for (id, until) in &self.0 {

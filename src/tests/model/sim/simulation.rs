@@ -181,7 +181,8 @@ impl Simulation {
         self.subscriber.resume(&member.watches, naive, |id| random_create(naive, ops, id));
     }
 
-    /// Compares each kind of read with the naive model, and checks the lease promises.
+    /// Compares each kind of read with the naive model, and checks that each lease has at least the time left that its
+    /// client was promised.
     fn check(&mut self, member: &Member) {
         let held = HeldSnapshot::new(&member.reader, &self.naive);
         held.check(&self.naive, &mut self.ops);

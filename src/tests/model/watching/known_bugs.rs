@@ -176,7 +176,8 @@ fn a_watch_from_a_future_revision_waits() {
     assert_eq!(stream.read(), ["0: 4", "p4"]);
 }
 
-/// Decklog bug: the hub stopped when a compaction cancelled two watchers of a disconnected client.
+/// Decklog bug: the watch hub, which sends events to watchers, stopped when a compaction cancelled two watchers of a
+/// disconnected client.
 #[test]
 fn a_disconnected_client_does_not_stop_the_hub() {
     let mut test = TestHub::new(1);

@@ -20,7 +20,7 @@ impl CopyDirectory {
             return Err(directory.unsuitable("its path is too long for a socket"));
         }
         // Allow only characters that need no quoting in a URL, a list of endpoints or a shell command, all of which
-        // will contain the path.
+        // will contain the socket's path.
         let is_plain = |letter: char| letter.is_alphanumeric() || "/._-+@".contains(letter);
         if !socket.to_string_lossy().chars().all(is_plain) {
             return Err(
@@ -38,7 +38,7 @@ impl CopyDirectory {
         format!("unix://{}", self.0.path().join(SOCKET).display())
     }
 
-    /// Fails if the disk has too little free space for a copy with `pair_bytes` of keys and values.
+    /// Fails if the disk has too little free space for a temporary member with `pair_bytes` of keys and values.
     pub fn check_space(&self, pair_bytes: u64) -> Result<(), UnsuitableTempDir> {
         self.0.check_space(pair_bytes + pair_bytes / 10 + RESERVED_BYTES)
     }

@@ -25,8 +25,8 @@ pub(super) fn from_file(config: &Config, mut file: SnapshotFile) -> Result<Opene
     })
 }
 
-/// Writes the copy from a restore point in a continuous backup. Unlike a cluster restore, this does not bump the
-/// revision. All earlier revisions count as compacted.
+/// Writes the temporary data directory of `decklog open` from a restore point in a continuous backup. Unlike a cluster
+/// restore, this does not bump the revision. All earlier revisions count as compacted.
 pub(super) fn from_replay(config: &Config, archive: &Archive, replay: &Replay) -> Result<OpenedStore, Error> {
     let revision = Revision(replay.point.revision);
     let mut rows = replay.rows().chain(meta_rows(revision, Some(revision), Some(revision))).collect();

@@ -16,7 +16,8 @@ pub(super) struct SimCluster {
     pub id: ClusterId,
     pub members: Vec<SimMember>,
     pub log: Vec<SimEntry>,
-    /// The model state after each write. The first element is the state of the empty cluster.
+    /// The expected state of the cluster after each write, against which restores are checked. The first element is the
+    /// state of the empty cluster.
     pub history: Vec<ModelState>,
     pub leader: Option<usize>,
     term: u64,
@@ -26,7 +27,7 @@ pub(super) struct SimCluster {
 
 #[derive(Clone, Debug)]
 pub(super) struct ModelState {
-    /// The true time at which the cluster entered this state.
+    /// The simulated time, without any member's clock error, at which the cluster entered this state.
     pub since: i64,
     pub revision: i64,
     pub pairs: BTreeMap<Bytes, Bytes>,

@@ -144,7 +144,8 @@ impl SimMember {
     }
 }
 
-/// Breaks the reference cycle between the machine and its pending jobs, which would leak both.
+/// Drops the pending maintenance jobs, which refer back to the simulated machine that holds them. That reference cycle
+/// would leak both.
 impl Drop for SimMember {
     fn drop(&mut self) {
         self.crash();

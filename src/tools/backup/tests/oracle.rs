@@ -150,7 +150,8 @@ fn assert_same(backup: &OpenBackup, replay: &Replay, expected: &ModelState) {
     assert!(pairs == expected.pairs, "{:?} differs from revision {}", replay.point, expected.revision);
 }
 
-/// Checks that `verify` succeeds only if a restore does, and that it always succeeds in runs without faults.
+/// Checks that `decklog backup verify` succeeds only if a restore does, and that it always succeeds in runs without
+/// faults.
 fn check_verify(world: &SimWorld, backup: &OpenBackup, index: usize) {
     let lines = parking_lot::Mutex::new(Vec::new());
     let emit = |finding: BackupFinding<'_>| lines.lock().push(finding.to_string());

@@ -149,7 +149,7 @@ impl ObjectTarget for SimLink {
         false
     }
 
-    /// Returns immediately, because jobs take no simulated time.
+    /// Skips the pause before a retry, because the backup's maintenance jobs take no simulated time.
     fn pause(&self, _time: std::time::Duration) {}
 
     fn exists(&self, name: &str) -> Result<bool, Error> {

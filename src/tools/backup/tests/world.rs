@@ -73,8 +73,8 @@ impl SimWorld {
         world
     }
 
-    /// Adds a cluster of `size` members. It often gets the same IDs and the same writes as the other cluster, to make
-    /// their timelines hard to distinguish.
+    /// Adds a cluster of `size` members. It often gets the same IDs and the same writes as a previously added cluster,
+    /// to make their histories in the backup hard to distinguish.
     fn add_cluster(&mut self, size: u64) {
         let (cluster, random) = (self.clusters.len(), &mut self.random);
         let authors: Vec<_> =
@@ -179,7 +179,7 @@ impl SimWorld {
     }
 
     /// Injects a random fault that lasts at least 5 s. After a shorter partition, a follower could record slightly late
-    /// timestamps as reliable, which the checks do not allow for.
+    /// timestamps as reliable, which would fail the test's exact comparison of restores by time.
     fn add_fault(&mut self) {
         let cluster = self.random.random_range(0..self.clusters.len());
         let size = self.clusters[cluster].members.len();

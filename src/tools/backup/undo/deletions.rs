@@ -12,8 +12,9 @@ use super::kubernetes::Phase;
 use crate::backup::{self, Archive, Replay};
 use crate::wire::KeyValue;
 
-/// The deletions between a replay's full backup and its restore point. For a deletion that started before the full
-/// backup, the reported revision is too late. An attempt to restore that revision then suggests an earlier one.
+/// The key deletions between a full backup and the restore point replayed from it, used to suggest a revision at which
+/// the keys were intact. For a Kubernetes deletion that started before the full backup, the suggested revision is too
+/// late. An attempt to restore that revision then suggests an earlier one.
 #[derive(Default)]
 pub(super) struct Deletions {
     /// For each object that is still terminating at the restore point, the revision at which its deletion started.

@@ -95,8 +95,9 @@ impl<'k> ObjectPath<'k> {
         let path = below_root(key)?;
         let parts: Vec<&[u8]> = path.splitn(5, |byte| *byte == b'/').collect();
         let (namespace, name) = match parts[..] {
-            // These keys look namespaced but are not restored as such. For example, OpenShift stores cluster-scoped
-            // objects under prefixes such as `oauth/clients`.
+            // These keys have the form `RESOURCE/NAMESPACE/NAME`, but are not restored with a namespace. Events are
+            // skipped, and the others are not namespaced. For example, OpenShift stores cluster-scoped objects under
+            // prefixes such as `oauth/clients`.
             [b"events" | b"services" | b"oauth" | b"registry", _, _] => return None,
             [resource, namespace, name] if !resource.contains(&b'.') => (namespace, name),
             [b"services", b"specs" | b"endpoints", namespace, name] => (namespace, name),
@@ -112,7 +113,8 @@ impl<'k> ObjectPath<'k> {
 }
 
 impl Phase {
-    /// Returns the phase of the object in a key-value pair. Pairs that do not belong to Kubernetes count as active.
+    /// Determines whether the Kubernetes object in a key-value pair is being deleted. Pairs that do not belong to
+    /// Kubernetes count as active.
     pub fn of_pair(pair: &KeyValue) -> Self {
         if may_be_object(pair) { Self::of(&pair.value) } else { Self::Active }
     }

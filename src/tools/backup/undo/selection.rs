@@ -31,7 +31,7 @@ pub(crate) struct Selection {
 #[derive(Debug)]
 pub(crate) struct MissingKeys {
     pub what: String,
-    /// The likely mistake in the flags.
+    /// A hint for the error message about the likely mistake in `--prefix`, `--only` or `--namespace`.
     pub hint: &'static str,
 }
 

@@ -47,7 +47,8 @@ fn a_missing_or_new_case_fails() {
     line(&verdict, "range", "FAILED");
 }
 
-/// A page that costs more in a larger store or at an older revision fails, even if each case matches its baseline.
+/// Reading a page of keys must not cost more in a larger store or at an older revision, even if each benchmark case
+/// matches its baseline.
 #[test]
 fn store_size_and_revision_do_not_change_page_cost() {
     let (small, large, older) = ("range-page-of-1000", "range-page-of-101000", "range-older-page-of-101000");

@@ -74,17 +74,18 @@ const QUIET: [&str; 54] = [
     "storageclasses",
     "validatingwebhookconfigurations",
 ];
-/// How often a busy watch requests a progress notification. An API server sends such requests to serve consistent lists
-/// from its cache.
+/// How often a watch on a frequently changing resource requests a progress notification. An API server sends such
+/// requests to serve consistent lists from its cache.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the resource of each watch to open. Each busy resource appears once per informer, and each quiet one once.
+/// Returns the resource of each watch to open. Each frequently changing resource appears `informers` times, and every
+/// other resource once.
 pub fn watched_resources(informers: usize) -> Vec<&'static str> {
     let busy = BUSY.into_iter().cycle().take(BUSY.len() * informers);
     busy.chain(QUIET).collect()
 }
 
-/// Returns the resource whose keys are counted in this iteration, cycling through the quiet resources.
+/// Returns the resource whose keys are counted in this iteration, cycling through the resources that rarely change.
 pub fn resource_to_count(iteration: usize) -> &'static str {
     QUIET[iteration % QUIET.len()]
 }

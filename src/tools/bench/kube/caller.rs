@@ -25,7 +25,7 @@ const MAX_IN_FLIGHT: usize = 500;
 pub struct KubeCaller {
     pub client: Client,
     pub samples: Sender<LatencySample>,
-    /// The start of the run. The send times in values are relative to this instant.
+    /// The start of the run. Each written value includes the time at which it was sent, relative to this instant.
     clock: Instant,
     /// Limits the concurrent requests of this caller and all its clones.
     in_flight: Arc<Semaphore>,
@@ -76,7 +76,7 @@ impl KubeCaller {
         outcome.map(drop)
     }
 
-    /// Queues a latency sample for counting. The sample is discarded if the phase has ended.
+    /// Queues a latency sample for counting. The sample is discarded if the benchmark phase has ended.
     pub async fn report(&self, sample: LatencySample) {
         drop(self.samples.send(sample).await);
     }

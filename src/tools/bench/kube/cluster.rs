@@ -105,7 +105,7 @@ async fn list_keys(mut caller: KubeCaller, options: ListOptions) {
     loop {
         ticks.tick().await;
         for resource in BUSY.into_iter().filter(|resource| *resource != "events") {
-            // `lists::read` has already counted any error in a sample.
+            // Ignore errors, because `lists::read` has already counted them in the benchmark's results.
             drop(lists::read(&mut caller, resource, options, &mut |_| Ok(())).await);
         }
     }
@@ -147,7 +147,7 @@ async fn read(mut caller: KubeCaller) {
         reads.tick().await;
         for (request, key) in [
             ("get", "/registry/minions/node-000000"),
-            // An API server uses only the header revision from the response to this read.
+            // An API server sends this read only to learn the current revision from the response header.
             ("get revision", "/registry/pods//"),
             ("get health", "/registry/health"),
         ] {

@@ -12,11 +12,11 @@ use crate::tools::bench::cases::TXN;
 
 pub const PER_POD: u64 = 5;
 const EVENT_BYTES: usize = 700;
-/// The maximum number of events per lease. An API server grants a new lease after this many objects or after
-/// `LEASE_REUSE`, and adds `LEASE_REUSE` to each lease's TTL.
+/// The maximum number of events per lease. An API server grants a new lease after this many objects or after one minute
+/// (`LEASE_REUSE`), and adds that minute to each lease's TTL.
 const PER_LEASE: u64 = 1000;
 const LEASE_REUSE: Duration = Duration::from_secs(60);
-/// The number of events that the fill phase writes in one transaction. Writing them one by one would take too long.
+/// The number of events per transaction while the store is first filled. Writing them one by one would take too long.
 const PER_FILL_REQUEST: usize = 100;
 
 /// Creates Kubernetes events, and grants the leases that they share.
@@ -72,15 +72,17 @@ fn per_second(options: &KubeOptions) -> f64 {
     options.churn * PER_POD as f64
 }
 
-/// Grants one of the event leases that exist before the steady phase, and writes its events. The TTLs are staggered by
-/// `number` and counted from `started`, so that these leases expire at the rate at which the cluster grants new ones.
+/// Grants one of the event leases that exist before the simulated cluster starts running, and writes its events. The
+/// TTLs are staggered by `number` and counted from `started`, so that these leases expire at the rate at which the
+/// cluster grants new ones.
 pub async fn fill_lease(caller: &mut KubeCaller, options: &KubeOptions, number: u64, started: Instant) {
     let expires = Duration::from_secs_f64(((number + 1) * PER_LEASE) as f64 / per_second(options));
     let lease =
         caller.grant((expires + LEASE_REUSE).saturating_sub(started.elapsed()).max(LEASE_REUSE)).await;
     let events: Vec<_> = (number * PER_LEASE..(number + 1) * PER_LEASE).collect();
     for events in events.chunks(PER_FILL_REQUEST) {
-        // Use step numbers from `PER_POD` up. The steady phase uses lower ones, so its event keys do not exist yet.
+        // An event's key ends with a step number of its pod. The running cluster uses the numbers below `PER_POD`, so
+        // use higher ones here, which leaves its keys free.
         let keys = events.iter().map(|event| key(event / PER_POD, PER_POD + event % PER_POD));
         let request = requests::put_all(keys.map(|key| (key, caller.value(EVENT_BYTES))), lease);
         caller.call("create events", (TXN, request), |_| Ok(events.len() as u64)).await;

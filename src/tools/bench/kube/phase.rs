@@ -11,7 +11,7 @@ use super::compactor::{CompactionLog, FinishedCompaction};
 use crate::tools::bench::cpu::{self, Usage, UsageCounters};
 use crate::tools::bench::report::Tally;
 
-/// The maximum number of samples that are taken from the queue at once.
+/// The maximum number of latency samples that are taken from their queue at once.
 const BATCH: usize = 1024;
 
 /// The result of one finished request or one delivered watch event.
@@ -24,10 +24,10 @@ pub struct LatencySample {
 
 type Tallies = BTreeMap<&'static str, Tally>;
 
-/// A sample is a write if its request name starts with one of these words.
+/// A latency sample counts as a write if its request name starts with one of these words.
 const WRITES: [&str; 4] = ["create", "update", "renew", "delete"];
-/// If compaction is enabled, each write is also counted in an aggregate: under this name, or under
-/// `WRITES_IN_COMPACTION` while a compaction is in progress.
+/// The name of the result row that combines all writes outside compactions. If compaction is enabled, each write is
+/// also counted either there or in the row for writes during a compaction.
 const NORMAL_WRITES: &str = "usual writes";
 const WRITES_IN_COMPACTION: &str = "in compaction";
 
@@ -44,7 +44,7 @@ pub struct Phase {
     resident_bytes: Option<u64>,
 }
 
-/// Collects samples and resource usage until `time` has elapsed or all senders have been dropped.
+/// Collects latency samples and resource usage until `time` has elapsed or all senders of samples have been dropped.
 pub async fn measure(
     name: &'static str,
     pids: &[u32],
@@ -73,7 +73,7 @@ pub async fn measure(
     }
 }
 
-/// Counts samples by request name until `time` has elapsed or all senders have been dropped.
+/// Counts latency samples by request name until `time` has elapsed or all senders of samples have been dropped.
 pub async fn collect(
     samples: &mut Receiver<LatencySample>,
     time: Option<Duration>,
@@ -114,7 +114,8 @@ pub async fn collect(
 }
 
 impl Phase {
-    /// Returns the number of successful requests, excluding watch events and the two aggregates of writes.
+    /// Returns the number of successful requests. Watch events are excluded, as are the rows that count writes a second
+    /// time (during and outside compactions).
     pub fn operations(&self) -> u64 {
         let requests = self
             .tallies

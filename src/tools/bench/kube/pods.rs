@@ -94,7 +94,8 @@ impl Pod {
         for step in 0..last {
             self.step(&mut pod, step).await;
         }
-        // The other end of these channels is dropped only when the phase has ended, so errors are ignored.
+        // Errors on `started` and `replaced` are ignored, because their other ends are dropped only when the benchmark
+        // phase has ended.
         drop(started.send(pod));
         let Ok(mut replaced) = replaced.await else { return };
         self.step(&mut replaced, last).await;

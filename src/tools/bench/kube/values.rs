@@ -11,7 +11,8 @@ use bytes::{BufMut, Bytes};
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 
-/// The byte that follows the send time. It distinguishes this tool's values from those of other applications.
+/// The byte that follows the send time at the start of each value. It distinguishes this tool's values from those of
+/// other applications.
 const MARKER: u8 = b'.';
 const HEADER_BYTES: usize = size_of::<u64>() + 1;
 /// The compressible part of a value: field names that all objects share.
@@ -19,7 +20,7 @@ const TEXT: &[u8] = br#"{"f:metadata":{"f:annotations":{},"f:generateName":{},"f
 "f:pod-template-hash":{}},"f:ownerReferences":{}},"f:spec":{"f:containers":{"f:env":{},"f:image":{},"f:ports":{},
 "f:resources":{"f:limits":{"f:cpu":{},"f:memory":{}}},"f:terminationMessagePath":{},"f:volumeMounts":{}},"f:dnsPolicy":{}},
 "f:status":{"f:conditions":{"f:lastProbeTime":{},"f:lastTransitionTime":{}},"f:containerStatuses":{},"f:hostIP":{}}}"#;
-/// Text and random bytes alternate in a value, in runs of `TEXT_RUN` and `RANDOM_RUN` bytes.
+/// The length in bytes of each run of compressible text in a value. These runs alternate with runs of random bytes.
 const TEXT_RUN: usize = 72;
 const RANDOM_RUN: usize = 24;
 

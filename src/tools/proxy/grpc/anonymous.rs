@@ -12,8 +12,9 @@ use tonic::Status;
 use crate::client_error::ClientError;
 
 const TOKEN: &str = "token";
-/// The services that are forwarded without the invalid token. Their calls need either no user or a user with a role, so
-/// the certificate grants nothing. Some of them would also reject an invalid token in a different way.
+/// The services whose calls get no invalid token, which the proxy otherwise adds so that its own certificate does not
+/// authenticate the caller. Their calls need either no user or a user with a role, so the certificate grants nothing.
+/// Some of them would also reject an invalid token in a different way.
 const SAFE_SERVICES: [&str; 4] =
     ["/etcdserverpb.KV/", "/etcdserverpb.Watch/", "/etcdserverpb.Auth/", "/grpc.health."];
 
@@ -30,7 +31,8 @@ pub(super) fn hide_certificate(head: &mut request::Parts) -> bool {
 }
 
 /// Replaces the "invalid auth token" error in a response's headers or trailers with "user name is empty". Used for
-/// calls to which the proxy added the invalid token.
+/// calls without credentials, to which the proxy added an invalid token so that its own certificate would not
+/// authenticate them.
 pub(super) fn rewrite_token_error(headers: &mut HeaderMap) {
     let (invalid, empty) = (ClientError::InvalidAuthToken, ClientError::UserEmpty);
     let Some(status) =
@@ -38,7 +40,8 @@ pub(super) fn rewrite_token_error(headers: &mut HeaderMap) {
     else {
         return;
     };
-    // Keep any other status code, because the lock and election services report all errors as `Unknown`.
+    // Replace the status code only if it is that of the invalid token error, because the lock and election services
+    // report all errors as `Unknown`.
     let code = if status.code() == invalid.code() { empty.code() } else { status.code() };
     let reworded = Status::new(code, status.message().replace(invalid.text(), empty.text()));
     reworded.add_header(headers).expect("the text is escaped");

@@ -79,8 +79,8 @@ async fn forward(
     };
     let MemberCall { requests: mut to_member, response, _is_open } =
         member.clone().call(head).ok_or_else(not_sent)?;
-    // Inspect the status before the client receives it, so that after an error the client's next call already waits for
-    // the failover check.
+    // Inspect the gRPC status before the client receives it. After an error, the client's next call then already waits
+    // until the proxy has checked whether the member can still serve.
     let read_status = |headers: &mut HeaderMap| {
         if code_of(headers) != Code::Ok {
             record_error(&member, headers);
@@ -130,8 +130,9 @@ async fn forward(
     ended
 }
 
-/// Marks the member as suspect if the error suggests that it cannot serve. Marks its endpoint as failed only for a
-/// learner's rejection, because no other error proves that the member cannot serve other clients either.
+/// If the error suggests that the member cannot serve, makes the client's next call wait for a check of that member.
+/// Marks its endpoint as failed only for a learner's rejection, because no other error proves that the member cannot
+/// serve other clients either.
 fn record_error(member: &MemberConnection, headers: &HeaderMap) {
     let Some(status) = Status::from_header_map(headers) else { return };
     if status.message() == ClientError::NotSupportedForLearner.text() {

@@ -27,8 +27,9 @@ use crate::wire::etcdserverpb::RangeRequest;
 /// The delay before a member is probed again while an election is in progress.
 const ELECTION_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Chooses the member for a client's next calls. The suspect member is the client's current one, if that is still
-/// connected. Returns `None` if no member accepts a connection.
+/// Chooses the member for a client's next calls. `suspect` is the client's current member, if that is still connected.
+/// The client leaves it only if it disconnects, or fails a linearizable read that another member serves. Returns `None`
+/// if no member accepts a connection.
 pub(super) async fn choose(
     proxy: Arc<Proxy>,
     suspect: Option<MemberConnection>,

@@ -234,8 +234,8 @@ impl Flags {
             TlsArguments { cacert, cert, key, insecure_skip_tls_verify: self.insecure_skip_tls_verify };
         let options = ChannelOptions::from_flags(&flags)?;
         let Some(path) = flags.cert else { return Ok(options) };
-        // Also parse the file directly. The loaded certificate reports its Common Name only in the usual encodings, but
-        // etcd reads others as well.
+        // Also look for a Common Name by parsing the certificate file directly. The loaded certificate reports it only
+        // in the usual encodings, but etcd reads others as well.
         let file = tls::files::certificates(&NamedFile { path, setting: Setting::flag("cert") });
         let in_file = file.map_err(tls::Error::from)?.first().and_then(|first| {
             let (_, certificate) = x509_parser::parse_x509_certificate(first).ok()?;

@@ -70,7 +70,7 @@ pub(super) struct MemberConnection {
     /// reference count shows whether any call is open.
     was_used: Weak<AtomicBool>,
     pub endpoint: Arc<Endpoint>,
-    /// Whether a call has failed since `failover` last checked this member.
+    /// Whether a call has failed since the proxy last checked that this member can serve.
     is_suspect: Arc<AtomicBool>,
 }
 
@@ -109,8 +109,8 @@ impl Link {
             _ => None,
         };
         let attempt = failover::choose(self.proxy.clone(), suspect, self.alive.subscribe()).boxed().shared();
-        // Spawn the attempt, so that it continues if its calls are cancelled. Otherwise a client with a short timeout
-        // would never get past an unresponsive member.
+        // Run the attempt to choose a member in its own task, so that it continues if the waiting calls are cancelled.
+        // Otherwise a client with a short timeout would never get past an unresponsive member.
         tokio::spawn(attempt.clone());
         newest.insert(attempt).clone()
     }
@@ -128,8 +128,8 @@ impl MemberConnection {
         Some(MemberCall { requests, response, _is_open: is_open })
     }
 
-    /// Makes the client's next call wait until `failover` has checked this member. Calls that are already open
-    /// continue.
+    /// Makes the client's next call wait until the proxy has checked that this member can serve. Calls that are already
+    /// open continue.
     pub(super) fn mark_suspect(&self) {
         self.is_suspect.store(true, Ordering::Relaxed);
     }
@@ -192,7 +192,7 @@ pub(super) async fn connect(
     tokio::spawn(async move {
         tokio::select! {
             biased;
-            // Log only this error. The calls on the connection report all others.
+            // Log only the `too_many_pings` error. The calls on the connection report all others.
             ended = connection => if ended.is_err_and(|error| error.to_string().contains("too_many_pings")) {
                 tracing::warn!(address = endpoint.name, "{TOO_MANY_PINGS}");
             },

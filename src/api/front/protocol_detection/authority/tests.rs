@@ -283,8 +283,8 @@ fn a_valid_authority_ends_the_filter() {
     }
 }
 
-/// The filter must pass SETTINGS and PING frames on immediately, because a client may wait for their acknowledgement
-/// before it sends a request.
+/// The `:authority` filter must pass SETTINGS and PING frames on immediately, because a client may wait for their
+/// acknowledgement before it sends a request.
 #[test]
 fn nothing_is_held_back_before_the_first_request() {
     let frames = [frame(SETTINGS, 0, 0, &[0; 60]), frame(PING, 0, 0, &[7; 8])].concat();
@@ -329,7 +329,7 @@ proptest! {
         prop_assert_eq!(received, numbered().map(|(stream, call)| call.received(stream)).collect::<Vec<_>>());
     }
 
-    /// The filter's output is never longer than its input, even if the frames are malformed.
+    /// The output of the `:authority` filter is never longer than its input, even if the frames are malformed.
     #[test]
     fn filtered_frames_never_grow(
         frames in vec((0u8..12, any::<u8>(), 0u32..5, vec(any::<u8>(), 0..40)), 0..20),

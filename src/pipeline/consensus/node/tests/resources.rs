@@ -1,4 +1,4 @@
-//! Tests what a leader reserves, queues and resends while its followers are degraded or unreachable.
+//! Tests what a leader reserves, queues and resends while its followers have disk faults or are unreachable.
 
 use super::*;
 use crate::pipeline::consensus::health::DiskHealth;
@@ -32,7 +32,7 @@ fn report(leader: &mut Node, from: u64, disk_health: DiskHealth) -> Vec<Message>
     run(leader)
 }
 
-/// A leader with entry 3, which member 3 has dropped.
+/// Creates a leader that has committed entry 3, although member 3 did not accept that entry.
 fn leader_with_a_stalled_follower() -> Node {
     let mut leader = leader_of(&MemoryDisk::default(), 3);
     commit_another(&mut leader, 3);
@@ -75,7 +75,8 @@ fn a_full_follower_that_accepts_entries_gets_the_next_ones_at_once() {
     assert!(run(&mut leader).iter().any(|message| message.to == 3 && message.entries.len() == 1));
 }
 
-/// A member with a full WAL receives the whole snapshot, and then cannot install it.
+/// A member whose WAL is full receives a whole snapshot, and then cannot install it. The leader must back off before it
+/// creates the next one.
 #[test]
 fn the_next_snapshot_waits_until_a_delivered_one_has_helped() {
     let mut leader = leader_with_a_snapshot(&MemoryDisk::default());
@@ -100,7 +101,8 @@ fn the_next_snapshot_waits_until_a_delivered_one_has_helped() {
     assert_eq!(ticks_until_request(&mut leader), Some(1), "it has installed the snapshot");
 }
 
-/// Member 2 has frozen just after a report, so the full member 3 commits the writes.
+/// Member 2 has frozen just after reporting good disk health, so writes are committed through member 3, whose disk is
+/// full.
 #[test]
 fn writes_stop_before_they_use_up_the_reserve_of_a_full_follower() {
     let mut leader = leader_of(&MemoryDisk::default(), 3);
@@ -119,8 +121,8 @@ fn writes_stop_before_they_use_up_the_reserve_of_a_full_follower() {
     assert!(!leader.followers_with_space_lag(), "member 2 was only slow");
 }
 
-/// If all queued proposals were written in one step, they would need a segment of their total size, and each
-/// reservation would create a larger spare segment.
+/// If all queued proposals were written in one step, they would need a WAL segment of their total size, and each
+/// reservation of space would preallocate a larger segment.
 #[test]
 fn proposals_that_waited_for_a_leader_are_written_in_several_steps() {
     let mut node = node_of(&MemoryDisk::default(), Membership::new(voters(3)), WalOptions::default());

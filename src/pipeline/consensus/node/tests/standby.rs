@@ -1,4 +1,5 @@
-//! Tests a standby whose leader has, or appears to have, fewer committed entries than the standby.
+//! Tests a standby (a permanent learner) whose leader has, or appears to have, fewer committed entries than the
+//! standby.
 
 use super::super::disputes::DISPUTE_TIMEOUTS;
 use super::*;
