@@ -37,7 +37,7 @@ pub(crate) struct MemberReport {
     #[serde(rename = "standing")]
     pub unopened_reason: UnopenedReason,
     /// The reporting process's `--initial-cluster`, if it holds a member and has `--initial-cluster-state=auto`. It is
-    /// not sent under the JSON name `founders`, because release 0.4.0 would then stop serving in favour of an unrelated
+    /// not sent under the JSON name "founders", because release 0.4.0 would then stop serving in favour of an unrelated
     /// cluster with an equal list.
     #[serde(default, rename = "initial_cluster", alias = "founders")]
     pub initial_members: Vec<ListedMember>,
