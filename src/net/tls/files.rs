@@ -140,9 +140,11 @@ pub fn revocation_lists(file: &NamedFile) -> Result<Vec<CertificateRevocationLis
     if is_der(&bytes) {
         return Ok(vec![bytes.into()]);
     }
-    // A malformed revocation list is an error and is never skipped, because the certificates that it revokes would be
-    // accepted again.
-    let blocks = pem_blocks(file, &bytes, "revocation list", |label| label == "X509 CRL")?;
+    // Skipping a revocation list would accept the certificates that it revokes. A malformed list is therefore an error,
+    // and a list that starts on the `END` line of the previous one is read too. `cat` produces such a file if the first
+    // input has no final newline.
+    let text = String::from_utf8_lossy(&bytes).replace("----------BEGIN ", "-----\n-----BEGIN ");
+    let blocks = pem_blocks(file, text.as_bytes(), "revocation list", |label| label == "X509 CRL")?;
     blocks.into_iter().map(|block| block.der.map(Into::into).ok_or_else(|| truncated(file))).collect()
 }
 

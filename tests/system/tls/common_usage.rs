@@ -117,10 +117,13 @@ fn a_truncated_revocation_list_is_refused() {
     let (_dir, authority) = authority();
     authority.revoke(&[2]);
     let good = openssl(&authority.file(""), "crl -inform DER -in crl.der");
-    fs::write(authority.file("crl.pem"), format!("{good}{}", &good[..100])).expect("written");
     let flag = format!("--client-crl-file={}", authority.file("crl.pem"));
-    let refused = startup_error(&with_tls(decklog_program(), &authority, &[&flag]).0);
-    assert!(refused.contains("a PEM block is truncated"), "{refused}");
+    // The second list is read even if the first one has no final newline.
+    for first in [good.as_str(), good.trim_end()] {
+        fs::write(authority.file("crl.pem"), format!("{first}{}", &good[..100])).expect("written");
+        let refused = startup_error(&with_tls(decklog_program(), &authority, &[&flag]).0);
+        assert!(refused.contains("a PEM block is truncated"), "{refused}");
+    }
 }
 
 #[tokio::test]
