@@ -157,7 +157,8 @@ impl<'a> PairSlice<'a> {
     }
 }
 
-/// A callback that receives one key-value pair per call, or `None` if the requested change does not exist.
+/// A callback of a batched read. It is called once per requested revision with that key-value pair, or with `None` if
+/// the store does not have it.
 pub type VisitPair<'a> = dyn FnMut(Option<PairSlice<'_>>) + 'a;
 
 /// A deferred integrity check of a copy of the embedded database's rows, which may run on any thread. Returns `true` if

@@ -389,7 +389,7 @@ fn self_signed(values: &Values, directory: PathBuf, urls: &[Url]) -> Result<Cert
     Ok(CertificateSource::SelfSigned { directory, hosts, validity })
 }
 
-/// Reads the TLS versions and cipher suites. Where etcd has the same rule, the error text is etcd's.
+/// Reads the TLS versions and cipher suites. The errors that involve TLS versions use etcd's text.
 fn protocol(values: &mut Values) -> Result<Protocol, Error> {
     let version = |flag: &'static str, default| match values.text(flag).trim() {
         "" => Ok(default),

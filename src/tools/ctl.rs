@@ -178,7 +178,7 @@ struct Context {
     printer: Printer,
 }
 
-/// Runs etcdctl with the arguments that follow the binary's name.
+/// Runs etcdctl with the arguments that follow `etcdctl` or `decklog ctl`.
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let mut line = SplitCommandLine::new(Line::command(), args);
     if let Some((word, replacement)) =

@@ -342,7 +342,7 @@ fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {
         if kind.is_dir() {
             copy_tree(&entry.path(), &target)?;
         } else if kind.is_file() {
-            // Copy only regular files. Decklog creates no other kinds, and reading from a pipe could block.
+            // Copy only regular files. The store keeps its data in no other kind, and reading from a pipe could block.
             copy_file(&entry.path(), &target)?;
         }
     }

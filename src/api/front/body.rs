@@ -152,7 +152,7 @@ impl RequestBody {
         self.cancellation.as_mut().is_some_and(|cancellation| poll(cancellation, context).is_ready())
     }
 
-    /// Marks the request body as finished. The caller must not poll it again.
+    /// Drops the call's cancellation and reports the end of the request body. The caller must not poll the body again.
     fn close<T>(&mut self) -> Poll<Option<T>> {
         self.cancellation = None;
         Poll::Ready(None)

@@ -39,7 +39,7 @@ pub(crate) struct StartFlags {
     pub grace_period: Duration,
 }
 
-/// How an empty data directory is initialized when the operator specifies it: `--initial-cluster-state=new`,
+/// How an empty data directory is initialized outside auto mode: `--initial-cluster-state=new` (the default),
 /// `existing`, or `--rejoin`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FixedClusterState {

@@ -144,10 +144,10 @@ pub(crate) struct BackupActivity {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(expecting = "struct Offer")]
 pub(crate) struct CodeOffer {
-    /// The term and index of the log entry for which the `--continue-alone` code is offered. The other fields apply
-    /// only while the log ends there.
+    /// The term and index of the last log entry when this member offered the operator a recovery code (the one-time
+    /// argument of `--continue-alone`). The offer is valid only while the log ends at this entry.
     pub entry: (u64, u64),
-    /// When the code for `--continue-alone` was first shown to the operator.
+    /// When the recovery code (the one-time argument of `--continue-alone`) was first shown to the operator.
     #[serde(rename = "since")]
     pub shown_at: Option<u64>,
     /// How often the code for `--continue-alone` was revoked, for example because a member with newer data returned.

@@ -36,9 +36,9 @@ pub(crate) struct MemberReport {
     #[serde(default)]
     #[serde(rename = "standing")]
     pub unopened_reason: UnopenedReason,
-    /// The reporting process's `--initial-cluster`, if it holds a member and has `--initial-cluster-state=auto`. It is
-    /// not sent under the JSON name "founders", because release 0.4.0 would then stop serving in favour of an unrelated
-    /// cluster with an equal list.
+    /// The reporting process's `--initial-cluster`. Set only if its data directory contains a member and it runs with
+    /// `--initial-cluster-state=auto`. The list is not sent under the JSON name "founders", because a peer of release
+    /// 0.4.0 that received an equal list there would stop serving in favour of an unrelated cluster.
     #[serde(default, rename = "initial_cluster", alias = "founders")]
     pub initial_members: Vec<ListedMember>,
     /// The peer URLs in the flags, if the member is running and its cluster registers it under different ones.

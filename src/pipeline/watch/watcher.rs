@@ -24,8 +24,8 @@ const MAX_QUEUED_RESPONSES: usize = 1024;
 /// A stream with at most this many bytes of unread events is *light*, and may get events even when the shared memory
 /// budget for events is exhausted.
 const LIGHT_BYTES: usize = 64 << 10;
-/// The maximum number of copies of an event that a stream holds at once. Watchers share an event's bytes, so this caps
-/// the memory that is charged for a send.
+/// The memory budget charges a send for at most this many copies of each event. Watchers share an event's bytes, which
+/// are copied for each of them only when the stream encodes its next chunk.
 const MAX_COPIES: usize = 3;
 
 /// A watcher's index in `Hub::watchers`. This is not the watch ID that clients see.

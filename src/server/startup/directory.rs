@@ -80,8 +80,9 @@ impl Startup {
     }
 
     /// Reads the WAL and the store to get the member's full view of its cluster and its last client write. Unreadable
-    /// data is assumed to contain the latest possible write, so that no forced recovery appears to contain all its
-    /// writes. The read error is reported or repaired when the member is opened.
+    /// data is assumed to contain the latest possible write. Otherwise this member could conclude that a cluster
+    /// created by a forced recovery has all its writes, and set its own data aside. The read error is reported or
+    /// repaired when the member is opened.
     pub(super) async fn inspect(&mut self, directory: Directory) -> Result<(), Error> {
         let Directory::Member(local) = directory else { unreachable!("only a member is examined") };
         self.lock = None;

@@ -220,8 +220,9 @@ impl Exchange {
         exchanged.map_err(|source| io_error(&self.member, source))
     }
 
-    /// Once the converted files have been swapped into `member/`, moves the previous server's files to their final
-    /// location, and returns the directories that hold them. Does nothing if they were already moved.
+    /// Completes a conversion between etcd's and Decklog's formats, after the converted files have been swapped into
+    /// `member/`. Moves the original files to the directories where they are kept, and returns those directories. Does
+    /// nothing if they were already moved.
     ///
     /// # Errors
     /// `Io`.

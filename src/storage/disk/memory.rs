@@ -188,7 +188,8 @@ impl MemoryDisk {
         state.make_names_durable();
     }
 
-    /// Counts a call, and fails if a fault is injected into it. Otherwise returns the locked state.
+    /// Counts a disk call and returns the locked state, or fails if a fault is injected into the call. Once the
+    /// simulated machine has stopped, every call fails and is not counted.
     fn call(&self, operation: &'static str, name: &str) -> Result<parking_lot::MutexGuard<'_, State>, Error> {
         let mut state = self.0.lock();
         let path = format!("memory/{name}");

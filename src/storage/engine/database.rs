@@ -269,7 +269,8 @@ pub(super) fn make_durable(path: &Path) -> Result<(), Error> {
     make_durable().map_err(|source| io_error(path, source))
 }
 
-/// A database that can be reopened after a failed write. Readers wait for the reopening.
+/// A database that can be reopened after a failed write. `read` waits up to `READ_TIMEOUT` for the reopening if it has
+/// to, but `read_without_retry` does not.
 pub(super) struct LiveDatabase {
     slot: RwLock<Option<Database>>,
     /// Notified after the database is reopened. The mutex exists only because the condition variable needs one.

@@ -94,8 +94,9 @@ pub(super) fn clock_regressions(
     let found = backup.archive.clock_regressions(timeline, &|| spinner.tick());
     spinner.finish_and_clear();
     let is_future = |point: &RestorePoint| point.time > backup.now.saturating_add(LOCAL_CLOCK_TOLERANCE);
-    // If the timestamp before a backward jump is still in the future, it was the wrong one of the two. The jump
-    // therefore no longer matters once its segment has been pruned.
+    // A backward jump of the clock means that the timestamp before it or the one after it is wrong. If the earlier
+    // entry's timestamp is still in the future, that is the wrong one. Such a jump no longer affects any restore point
+    // once the backup segment with that entry has been pruned.
     let matters = |regression: &ClockRegression| {
         regression.segment >= timeline.first_segment || !is_future(&regression.before)
     };

@@ -92,8 +92,9 @@ impl Hub {
                     }
                 }
             });
-            // Remove the watchers that just had to drop their events from the index. Their event list is empty, so the
-            // next change would otherwise admit them again in the middle of a revision.
+            // A watcher that was deferred because the round is too large has dropped the events that it collected.
+            // Remove it from the key index, or it would collect the next change and deliver only the rest of a
+            // revision.
             for id in &round.deferred[deferred..] {
                 index.remove(&self.watcher_mut(*id).range, *id);
             }
