@@ -157,7 +157,7 @@ impl CorruptionChecks {
         if self.peers_to_compare().is_empty() {
             return Ok(false);
         }
-        let are_tables_equal = self.check_tables(trigger).await?;
+        let are_tables_equal = self.check_tables(trigger).await? == tables::TableCheck::NoDifference;
         let comparison = match self.compare(on_majority).await {
             Ok(comparison) => comparison,
             Err(error) => {

@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::route::HashCallError;
+use super::tables::TableCheck;
 use super::{CheckTrigger, CorruptionChecks, DataDiffers};
 use crate::state::mvcc::HashKv;
 
@@ -63,7 +64,7 @@ impl CorruptionChecks {
         }
         // If leases, users or roles differ, no member is marked as checked, so the next check raises the CORRUPT alarm
         // again if it was disarmed.
-        if !self.check_tables(CheckTrigger::Compaction).await? {
+        if self.check_tables(CheckTrigger::Compaction).await? == TableCheck::Handled {
             return Ok(());
         }
         let responses =

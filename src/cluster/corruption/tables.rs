@@ -28,14 +28,25 @@ impl TableSums {
     }
 }
 
+/// The result of comparing the members' leases, users and roles.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TableCheck {
+    /// The compared members agree, or there was nothing to compare.
+    NoDifference,
+    /// Members differ, but too few responded for a majority to decide. The difference was only logged.
+    Undecided,
+    /// Members differ, and the difference was handled, usually by raising the CORRUPT alarm.
+    Handled,
+}
+
 impl CorruptionChecks {
-    /// Compares the checksums of leases, users and roles, and acts on a difference. Returns `false` if it found one,
-    /// even if it raised no alarm. Skips mixed clusters, because etcd has no such checksums.
-    pub(super) async fn check_tables(&self, trigger: CheckTrigger) -> Result<bool, DataDiffers> {
+    /// Compares the checksums of leases, users and roles, and acts on a difference. Skips mixed etcd/Decklog clusters,
+    /// because etcd has no such checksums.
+    pub(super) async fn check_tables(&self, trigger: CheckTrigger) -> Result<TableCheck, DataDiffers> {
         let index = self.consensus.progress().applied().index;
         let Some(local) = TableSums::after(index, &self.leases, &self.auth).filter(|_| !self.is_mixed())
         else {
-            return Ok(true);
+            return Ok(TableCheck::NoDifference);
         };
         let (comparison, has_earlier_release) = self.compare_tables(trigger, index, local).await;
         // If some members sent no checksums and no majority agrees, only log the difference. An alarm would halt an
@@ -46,15 +57,15 @@ impl CorruptionChecks {
         if lacks_votes && comparison.result() == VoteResult::NoMajority {
             self.count_check(trigger, "different");
             tracing::error!(sums = %comparison, "leases, users or roles differ; start and upgrade all members, so that a majority decides");
-            return Ok(false);
+            return Ok(TableCheck::Undecided);
         }
         if comparison.result() != VoteResult::Equal {
-            return self.act_on_difference(trigger, &comparison).await.map(|()| false);
+            return self.act_on_difference(trigger, &comparison).await.map(|()| TableCheck::Handled);
         }
         let (check, members, skipped) =
             (trigger.name(), comparison.votes.len(), comparison.skipped.join("; "));
         tracing::info!(check, members, skipped, "the compared members have the same leases, users and roles");
-        Ok(true)
+        Ok(TableCheck::NoDifference)
     }
 
     /// Collects the peers' checksums of leases, users and roles as of entry `index`. The returned flag is true if a
