@@ -88,7 +88,9 @@ async fn an_older_member_blocks_a_downgrade() {
             cluster.status(member).await.downgrade_info.expect("every status has downgrade information");
         assert_eq!((info.enabled, info.target_version.as_str()), (true, "3.6.0"));
     }
-    // The old binary cannot read the newer data format, so the member can no longer be rolled back.
+    // The old binary cannot read the newer data format, so the member can no longer be rolled back. Status can show
+    // the downgrade before the new format is on disk, but a later write is acknowledged only after that.
+    cluster.put_at(2, "key", "value").await;
     cluster.kill(2);
     cluster.launch_of_stopped(2).program.clone_from(&old_binary);
     let log = cluster.start_until_failure(2).await;
