@@ -220,7 +220,7 @@ async fn overwrite_replaces_an_object_only_if_its_uid_and_owners_are_unchanged()
         ("/registry/edited", custom_resource("a", &["x", "y"], 1), custom_resource("a", &["y", "x"], 2)),
         ("/registry/damaged", ACTIVE.to_vec(), plain("oops")),
         (
-            "/registry/configmaps/persistentvolumes/data",
+            "/registry/persistentvolumeclaims/shop/data",
             custom_resource("a", &[], 1),
             custom_resource("a", &[], 2),
         ),
