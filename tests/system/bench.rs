@@ -50,7 +50,10 @@ async fn all_cases_run_without_errors() {
         let result = run(&server, &[case, &small].concat());
         assert!(result["operations"].as_u64() >= Some(40), "{case:?}: {result}");
         assert!(result["server_cpu_us_per_operation"].as_f64() > Some(0.0), "{case:?}: {result}");
-        assert!(result["server_context_switches_per_operation"].as_f64() > Some(0.0), "{case:?}: {result}");
+        // A put passes through several threads that sleep in between. Other cases may keep one thread busy for the
+        // whole run, without any context switch.
+        let switches = result["server_context_switches_per_operation"].as_f64().expect("it is measured");
+        assert!(switches > 0.0 || case[0] != "put", "{case:?}: {result}");
     }
 }
 
