@@ -15,6 +15,8 @@ mod change_log;
 mod choice;
 mod dates;
 mod destination;
+mod downloads;
+mod from_snapshot;
 mod full_backup;
 mod key;
 mod names;
@@ -35,7 +37,7 @@ use bytes::Bytes;
 
 use crate::config::{AwsVariables, BackupLocation};
 pub use crate::renamed::backup::run;
-use crate::state::snapshot;
+use crate::state::{etcd_files, snapshot};
 pub(crate) use catalog::{Span, Timeline};
 pub(crate) use change_log::{FetchedSegment, Segment, SegmentAuthor, SegmentHeader};
 pub(crate) use choice::{
@@ -44,6 +46,8 @@ pub(crate) use choice::{
 pub(crate) use dates::{describe_point, format_interval, format_time};
 use destination::ArchiveTarget;
 pub(crate) use destination::block_on;
+pub(crate) use downloads::DownloadRecord;
+pub(crate) use from_snapshot::SnapshotBase;
 pub(crate) use full_backup::{FullBackup, state_hash};
 use key::BackupKeys;
 pub(crate) use object::MAX_OBJECT_BYTES;
@@ -84,6 +88,8 @@ pub(crate) enum Error {
     NoRestoreTarget(RestoreTarget),
     #[error(transparent)]
     State(#[from] snapshot::Error),
+    #[error(transparent)]
+    EtcdFile(#[from] etcd_files::Error),
 }
 
 /// The reason why a single backup object cannot be used. Except for `Unreadable`, a retry would have the same result.

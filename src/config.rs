@@ -40,7 +40,7 @@ mod values;
 use crate::base::ids::{ClusterId, MemberId};
 pub use auth::{AuthConfig, JwtConfig, TokenConfig};
 pub(crate) use auto::{AutoConfig, DRILL_SUFFIX, MOVED_SUFFIX, RESUME_PREFIX};
-pub(crate) use backup::{AwsVariables, BackupConfig, BackupLocation};
+pub(crate) use backup::{AwsVariables, BackupConfig, BackupLocation, parse_backup_target, parse_retention};
 pub(crate) use build::UNPACED_COMPACTION_BATCH;
 use command_line::ParsedCommandLine;
 pub(crate) use commands::Tool;

@@ -12,6 +12,7 @@ mod help;
 mod help_text;
 mod host_certificates;
 pub mod inspect;
+mod listener;
 mod migration;
 mod output;
 mod pflag;

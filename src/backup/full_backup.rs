@@ -29,7 +29,7 @@ use crate::storage::TableWrite;
 
 /// Approximate content size of one part (one of the objects that make up a full backup). Writing a part needs three
 /// times this much memory: for the content, the encoded object, and the copy that is read back to verify it.
-const PART_BYTES: usize = 2 << 20;
+pub(super) const PART_BYTES: usize = 2 << 20;
 /// Time allowed for writing one part. A full backup blocks compaction, so a slow target must not prolong it
 /// indefinitely.
 const PART_TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,6 +39,9 @@ const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
 /// Delays between attempts to write one object of a full backup, in seconds. Their total stays well below the time
 /// allowed for writing one part.
 const RETRY_SECONDS: [u64; 4] = [1, 2, 4, 8];
+
+/// Receives the content of each part of a full backup.
+pub(super) type PartSink<'a> = dyn FnMut(&[u8]) -> Result<(), Error> + 'a;
 
 /// The metadata of a full backup, stored unencrypted in the header of its manifest.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -132,10 +135,7 @@ pub(crate) fn state_hash(state: SnapshotSource) -> Result<String, Error> {
 
 /// Encodes `state` as a full backup, passes the content of each part to `on_part`, and returns the hash of all content.
 /// The rows of the lease and auth tables come first, then key-value pairs in revision order.
-fn encode(
-    mut state: SnapshotSource,
-    on_part: &mut dyn FnMut(&[u8]) -> Result<(), Error>,
-) -> Result<String, Error> {
+fn encode(mut state: SnapshotSource, on_part: &mut PartSink<'_>) -> Result<String, Error> {
     let (started, mut hash, mut done) = (Instant::now(), Context::new(&SHA256), 0);
     let mut part = Vec::with_capacity(PART_BYTES + PART_BYTES / 4);
     let mut emit_part = |part: &mut Vec<u8>, min_bytes: usize| {
@@ -191,8 +191,17 @@ impl Archive {
     /// Writes `state`, the state at the end of `segment`, as a full backup. Only the member that wrote the segment may
     /// call this, and only once, so that no two attempts write to the same object names.
     pub fn write_full_backup(&self, segment: &Segment, state: SnapshotSource) -> Result<FullBackup, Error> {
+        self.write_encoded(segment, |on_part| encode(state, on_part))
+    }
+
+    /// Writes a full backup at the end of `segment`. `encode` produces its parts, and returns the hash of their content.
+    pub(super) fn write_encoded(
+        &self,
+        segment: &Segment,
+        encode: impl FnOnce(&mut PartSink<'_>) -> Result<String, Error>,
+    ) -> Result<FullBackup, Error> {
         let (timeline, number) = (segment.timeline, segment.number);
-        self.write_parts_and_manifest(segment, state).inspect_err(|_| {
+        self.write_parts_and_manifest(segment, encode).inspect_err(|_| {
             // After a failure, remove the parts written so far, unless the manifest exists and thus completes the full
             // backup. The manifest may have been created even though its request failed, for example if the response
             // was lost.
@@ -209,11 +218,11 @@ impl Archive {
     fn write_parts_and_manifest(
         &self,
         segment: &Segment,
-        state: SnapshotSource,
+        encode: impl FnOnce(&mut PartSink<'_>) -> Result<String, Error>,
     ) -> Result<FullBackup, Error> {
         let (timeline, number) = (segment.timeline, segment.number);
         let (mut parts, mut bytes) = (Vec::new(), 0);
-        let state = encode(state, &mut |content| {
+        let state = encode(&mut |content| {
             parts.push(self.write_checked(
                 &names::part(timeline, number, parts.len() as u64),
                 (),
@@ -326,6 +335,13 @@ impl Archive {
             }
         }
         Ok(())
+    }
+
+    /// Returns the encoded effects in the last part of a full backup, which holds the most recently written keys.
+    pub fn last_part(&self, full_backup: &FullBackup) -> Result<Bytes, Error> {
+        let Some(last) = full_backup.header.parts.checked_sub(1) else { return Ok(Bytes::new()) };
+        let name = names::part(full_backup.timeline, full_backup.number, last);
+        StoredObject::<()>::parse(&name, self.target.get(&name)?)?.content(&self.keys)
     }
 
     /// Deletes a full backup. The manifest is deleted first, so that a crash cannot leave a full backup that looks

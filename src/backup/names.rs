@@ -2,6 +2,7 @@
 //! numeric order. Full backups are stored under the name "base".
 //!
 //! ```text
+//! downloads/NUMBER
 //! restored-REVISION
 //! timeline-T/log/GROUP/SEGMENT
 //! timeline-T/base/SEGMENT/PART
@@ -15,6 +16,11 @@ const TIMELINE: &str = "timeline-";
 const RESTORED: &str = "restored-";
 const REQUEST: &str = "base-request-";
 pub(super) const MANIFEST: &str = "manifest";
+pub(super) const DOWNLOADS: &str = "downloads";
+
+pub(super) fn download_record(number: u64) -> String {
+    format!("{DOWNLOADS}/{number:010}")
+}
 
 pub(super) fn timeline(timeline: u64) -> String {
     format!("{TIMELINE}{timeline}")

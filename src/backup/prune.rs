@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 
-use super::{Archive, Error, FullBackup, names};
+use super::{Archive, Error, FullBackup, Segment, names};
 
 impl Archive {
     /// Returns the newest complete full backup of a timeline. Returns `None` if there is none, or if a segment between
@@ -24,6 +24,16 @@ impl Archive {
             }
         }
         Ok(None)
+    }
+
+    /// Returns the newest complete full backup up to `head` that no gap separates from it. Unlike
+    /// `current_full_backup`, this does not list the segments in between.
+    pub fn full_backup_before(&self, head: &Segment) -> Result<Option<FullBackup>, Error> {
+        let numbers = self.full_backup_numbers(head.timeline)?.into_iter().rev();
+        numbers
+            .filter(|number| (head.header.run..=head.number).contains(number))
+            .find_map(|number| self.usable_full_backup(head.timeline, number).transpose())
+            .transpose()
     }
 
     /// Creates a marker object that asks the member writing this timeline for a new full backup. `last` is the number
@@ -106,7 +116,7 @@ impl Archive {
         if full_backup.key.is_some() { self.clone() } else { self.without_keys() }
     }
 
-    fn remove_before(
+    pub(super) fn remove_before(
         &self,
         directory: &str,
         number: fn(&str) -> Option<u64>,

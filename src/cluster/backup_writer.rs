@@ -3,7 +3,7 @@
 //! target.
 //!
 //! - `recorder` timestamps the applied entries and buffers them.
-//! - `writer` turns buffered entries into change log segments.
+//! - `writer` decides whether this member writes, and `appender` turns buffered entries into change log segments.
 //! - `timeline_match` finds the timeline, the part of the backup with this cluster's history, to which the segments
 //!   belong.
 //! - `maintenance` writes full backups, verifies them and prunes old objects.
@@ -11,6 +11,7 @@
 //! These modules get their clocks and threads from a `BackupHost`, so that a simulation can drive them.
 //! `docs/internals/backup.md` defines the terms and lists the invariants.
 
+mod appender;
 mod buffer;
 mod clock;
 mod host;
@@ -33,14 +34,16 @@ use crate::base::ids::ClusterId;
 use crate::pipeline::consensus::ConsensusError;
 use crate::state::mvcc::{self, Reader};
 use crate::telemetry::metrics::Metrics;
-pub(crate) use host::{BackupHost, ServerHost};
-use monitor::BackupMonitor;
+pub(crate) use appender::{AppenderParts, Goal, HEARTBEAT_INTERVAL, SAVE_INTERVAL, SegmentAppender};
+pub(crate) use host::{BackupHost, MemberHost, ServerHost, uptime};
+pub(crate) use monitor::BackupMonitor;
 pub(crate) use recorder::{BatchStamp, Recorder, RecorderStart};
 pub(crate) use state_file::{BackupState, BackupStateFile, MemberLineage};
+pub(crate) use timeline_match::Continuation;
 pub(crate) use unsaved::UnsavedFile;
 pub(crate) use writer::SegmentWriter;
 
-const TICK: Duration = Duration::from_millis(200);
+pub(crate) const TICK: Duration = Duration::from_millis(200);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const CONTACT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a shutdown waits for the remaining entries to be written to the backup.
@@ -54,6 +57,9 @@ pub(crate) enum Error {
     /// not at fault.
     #[error(transparent)]
     Consensus(#[from] ConsensusError),
+    /// `decklog backup follow` cannot confirm that it has all writes. The backup target is not at fault.
+    #[error("the watch has ended")]
+    WatchEnded,
     #[error(transparent)]
     Store(#[from] mvcc::Error),
     #[error("cannot start a thread: {0}")]
@@ -78,9 +84,9 @@ pub(crate) enum Error {
 
 /// Identifies a change log segment, which need not exist yet.
 #[derive(Clone, Copy, PartialEq)]
-struct SegmentId {
-    timeline: u64,
-    number: u64,
+pub(crate) struct SegmentId {
+    pub timeline: u64,
+    pub number: u64,
 }
 
 /// The settings and server components that the backup writer needs.
@@ -90,7 +96,7 @@ pub(crate) struct BackupWriterParts {
     pub retention: Duration,
     pub cluster: ClusterId,
     pub lineage: MemberLineage,
-    pub host: Arc<dyn BackupHost>,
+    pub host: Arc<dyn MemberHost>,
     pub reader: Reader,
     pub metrics: Metrics,
     pub start: RecorderStart,
@@ -102,6 +108,7 @@ pub(crate) struct BackupWriterParts {
 /// The handle through which the apply thread feeds the backup writer and shuts it down.
 pub(crate) struct BackupWriter {
     pub recorder: Arc<Recorder>,
+    host: Arc<dyn MemberHost>,
     monitor: BackupMonitor,
     unsaved: UnsavedFile,
     /// A channel that disconnects when the backup writer's thread exits, so that a shutdown can wait for it.
@@ -114,6 +121,7 @@ impl BackupWriter {
     /// # Errors
     /// A thread cannot start.
     pub fn start(parts: BackupWriterParts, unsaved: UnsavedFile) -> io::Result<Self> {
+        let host = parts.host.clone();
         let mut writer = SegmentWriter::new(parts);
         let recorder = writer.recorder().clone();
         let monitor = writer.monitor().clone();
@@ -131,14 +139,14 @@ impl BackupWriter {
             writer.finish();
             drop(alive);
         })?;
-        Ok(Self { recorder, monitor, unsaved, exited })
+        Ok(Self { recorder, host, monitor, unsaved, exited })
     }
 
     /// Shuts the backup writer down, and waits up to `SHUTDOWN_TIMEOUT` for it to save the remaining entries. Entries
     /// that are still unsaved are written to a local file for the next startup.
     pub fn finish(&self) {
         self.recorder.buffer.close();
-        if self.recorder.host.has_diverged() {
+        if self.host.has_diverged() {
             return;
         }
         if self.exited.recv_timeout(SHUTDOWN_TIMEOUT) == Err(RecvTimeoutError::Timeout) {

@@ -111,24 +111,35 @@ pub(super) fn build(values: &Values) -> Result<Option<BackupConfig>, Error> {
             None => Ok(None),
         };
     }
-    let location = values.text(to).parse().map_err(|what| values.invalid(to, what))?;
+    let (location, shell_syntax) =
+        parse_backup_target(values.text(to)).map_err(|what| values.invalid(to, what))?;
+    Ok(Some(BackupConfig {
+        location,
+        shell_syntax,
+        retention: parse_retention(values.text(keep)).map_err(|what| values.invalid(keep, what))?,
+        key_file: values.is_given(key_file).then(|| values.text(key_file).into()),
+        variables: AwsVariables::default(),
+    }))
+}
+
+/// Parses the location to which a backup is written. Also describes any unexpanded shell syntax in its path.
+pub(crate) fn parse_backup_target(
+    text: &str,
+) -> Result<(BackupLocation, Option<&'static str>), &'static str> {
+    let location = text.parse()?;
     // A remote location such as `user@host:/path` or `arn:aws:s3:::bucket` would otherwise be taken for a relative
     // path, and the backup would end up next to the data.
     if let BackupLocation::Directory(path) = &location
         && path.iter().next().is_some_and(|first| first.as_encoded_bytes().contains(&b':'))
     {
-        return Err(values.invalid(to, LOOKS_REMOTE));
+        return Err(LOOKS_REMOTE);
     }
-    let time = humantime::parse_duration(values.text(keep).trim()).ok().filter(|time| *time >= MIN_RETENTION);
-    let is_literal = ["./", "file://"].iter().any(|start| values.text(to).starts_with(start));
+    let is_literal = ["./", "file://"].iter().any(|start| text.starts_with(start));
     let is_checked = matches!(location, BackupLocation::Directory(_)) && !is_literal;
-    Ok(Some(BackupConfig {
-        location,
-        shell_syntax: form::shell_syntax(values.text(to)).filter(|_| is_checked),
-        retention: time.ok_or_else(|| {
-            values.invalid(keep, "it must be a duration such as 36h or 7d, and at least 1s")
-        })?,
-        key_file: values.is_given(key_file).then(|| values.text(key_file).into()),
-        variables: AwsVariables::default(),
-    }))
+    Ok((location, form::shell_syntax(text).filter(|_| is_checked)))
+}
+
+pub(crate) fn parse_retention(text: &str) -> Result<Duration, &'static str> {
+    let time = humantime::parse_duration(text.trim()).ok().filter(|time| *time >= MIN_RETENTION);
+    time.ok_or("it must be a duration such as 36h or 7d, and at least 1s")
 }

@@ -9,7 +9,7 @@ pub(crate) enum Tool {
     Ctl,
     /// work with snapshots and data directories offline (etcdutl)
     Utl,
-    /// inspect and verify a continuous backup
+    /// write, inspect and verify a continuous backup
     Backup,
     /// benchmark a server
     Bench,

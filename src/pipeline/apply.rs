@@ -26,7 +26,7 @@ use crate::storage::{StoreBatch, TableWrite};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 use crate::wire::log::auth_change;
-pub(crate) use effects::AppliedEffects;
+pub(crate) use effects::{AppliedEffects, AppliedEntry};
 use etcd::EtcdRules;
 pub(crate) use etcd::EtcdSettings;
 pub(crate) use observer::{CommandObserver, Unobserved};

@@ -1,9 +1,10 @@
-//! `decklog backup`, `decklog restore` and `decklog open`: the commands that read a continuous backup. None of them
+//! `decklog backup`, `decklog restore` and `decklog open`: the commands for a continuous backup. Only `backup follow`
 //! changes the backed-up data. `restore` and `open` can also read snapshot files.
 
 mod changes;
 mod choice;
 mod findings;
+mod follow;
 mod list;
 mod open;
 mod packed;
@@ -36,11 +37,16 @@ use crate::tools::output::OutputArguments;
 use crate::tools::{temporary, terminal, utl};
 use undo::MissingKeys;
 
-/// Inspect and verify a continuous backup. S3 access uses the AWS_* environment variables.
+/// Write, inspect and verify a continuous backup. S3 access uses the AWS_* environment variables.
 #[derive(Parser)]
 #[command(name = "decklog backup", bin_name = "decklog backup")]
 #[command(after_help = examples(&["decklog backup list s3://backups/prod"]))]
 enum Command {
+    /// Continuously back up any etcd cluster, as a client that only reads.
+    #[command(after_help = examples(&[
+        "decklog backup follow --endpoints https://etcd-1:2379 --to s3://backups/prod",
+    ]))]
+    Follow(Box<follow::Flags>),
     /// List the available restore points and any gaps.
     #[command(after_help = examples(&[
         "decklog backup list /var/backups/decklog",
@@ -229,6 +235,7 @@ struct OpenBackup {
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let open = |source: &Source| source.reading.open(&source.location);
     let result = match Command::parse_from(std::iter::once("decklog backup".into()).chain(args)) {
+        Command::Follow(flags) => return follow::run(*flags),
         Command::List(Query { source, output }) => {
             open(&source).and_then(|backup| list::run(&backup, output))
         }

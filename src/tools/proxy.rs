@@ -2,7 +2,7 @@
 //!
 //! Both proxies give each client connection its own connection to one member, and forward the traffic. They store no
 //! keys, watches or leases, and never retry a request. As in etcd, their flags cannot be set through environment
-//! variables. This file contains what they share: the process lifecycle and the listeners.
+//! variables. This file contains the process lifecycle that they share.
 
 mod endpoints;
 pub(super) mod gateway;
@@ -11,25 +11,17 @@ pub(super) mod grpc;
 use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io;
-use std::net::SocketAddr;
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use tokio::net::lookup_host;
-use tokio::sync::Semaphore;
 
-use crate::config::{self, BindAddress, LogConfig};
-use crate::net::{self, Acceptor, BindOptions, Socket, client, tls};
+use crate::config::{self, LogConfig};
+use crate::net::{client, tls};
 use crate::server::process::{self, StopSignals};
 use crate::telemetry::logging;
+use crate::tools::listener::{ListenError, Listener};
 use crate::tools::pflag::SplitCommandLine;
 use crate::tools::runtime;
-
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// The file descriptors reserved for everything except connections: listeners, certificate files and DNS lookups.
-const RESERVED_FILES: usize = 32;
 
 #[derive(Subcommand)]
 enum Verb {
@@ -40,8 +32,8 @@ enum Verb {
 /// Why a proxy cannot start.
 #[derive(Debug, thiserror::Error)]
 enum Error {
-    #[error("cannot listen on {address:?}: {source}; set {flag} to a free HOST:PORT on this host")]
-    Listen { flag: &'static str, address: String, source: io::Error },
+    #[error(transparent)]
+    Listen(#[from] ListenError),
     #[error("{flag} is not supported: {remedy}")]
     Refused { flag: &'static str, remedy: &'static str },
     /// The client certificate has a Common Name. The message includes the wording of etcd's error for this case.
@@ -99,58 +91,4 @@ fn start_logging(level: &str) -> Result<(), Error> {
 
 fn notify_systemd() {
     process::notify_ready(std::env::var("NOTIFY_SOCKET").ok().as_deref());
-}
-
-struct Listener {
-    acceptor: Acceptor,
-    address: SocketAddr,
-    /// Limits the client connections, so that each has a file descriptor left for its member connection. Further
-    /// clients wait to be accepted.
-    connection_slots: Arc<Semaphore>,
-}
-
-impl Listener {
-    /// Binds a listener to `address`. As in Go, a port without a host means all addresses, and a host name resolves to
-    /// its IPv4 address if it has one.
-    async fn open(flag: &'static str, address: &str) -> Result<Self, Error> {
-        let open = async {
-            let host = if address.starts_with(':') { "0.0.0.0" } else { "" };
-            let found = lookup_host(format!("{host}{address}")).await?.min_by_key(SocketAddr::is_ipv6);
-            let found = found.ok_or(io::ErrorKind::AddrNotAvailable)?;
-            let listener = net::bind(&BindAddress::Tcp(found), BindOptions { all: &[], reuse_port: false })?;
-            let address = listener.address()?.unwrap_or(found);
-            let slots = process::use_all_files()?.saturating_sub(RESERVED_FILES) / 2;
-            let slots = Arc::new(Semaphore::new(slots.clamp(1, Semaphore::MAX_PERMITS)));
-            Ok(Self { acceptor: listener.attach()?, address, connection_slots: slots })
-        };
-        open.await.map_err(|source| Error::Listen { flag, address: address.to_owned(), source })
-    }
-
-    /// Accepts connections forever, and serves each one in its own task.
-    async fn serve<F>(self, serve: impl Fn(Socket) -> F) -> Infallible
-    where
-        F: Future<Output = io::Result<()>> + Send + 'static,
-    {
-        loop {
-            let slot =
-                self.connection_slots.clone().acquire_owned().await.expect("the semaphore is never closed");
-            let socket = match self.acceptor.accept().await.and_then(|socket| socket.attach()) {
-                Ok(socket) => socket,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                    continue;
-                }
-            };
-            // `set_nodelay` fails only if the client has disconnected, which the first read also reports.
-            drop(socket.set_nodelay());
-            let served = Box::pin(serve(socket));
-            tokio::spawn(async move {
-                if let Err(error) = served.await {
-                    tracing::debug!(%error, "client connection failed");
-                }
-                drop(slot);
-            });
-        }
-    }
 }

@@ -15,7 +15,7 @@ use clap::{Args, Parser, Subcommand};
 use crate::net::client::{self, AccessArguments, ClientSettings, EtcdClient};
 use crate::tools::help_text::examples;
 use crate::tools::{runtime, terminal, utl};
-pub(super) use save::{SaveError, save_to};
+pub(super) use save::{DigestCheck, SYNC_BYTES, SaveError, save_to};
 
 /// The interval of the keepalive pings that detect a dead server. A timeout would not work, because a healthy server
 /// may read for a long time before it sends the first bytes.

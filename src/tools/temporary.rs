@@ -35,8 +35,7 @@ impl TemporaryDir {
     /// Creates a directory in `$TMPDIR`, with an absolute path. Also warns about directories that killed runs of the
     /// same tool have left there.
     pub fn for_tool(name: &str) -> Result<Self, UnsuitableTempDir> {
-        let parent = std::env::var_os("TMPDIR").filter(|path| !path.is_empty()).unwrap_or("/tmp".into());
-        let (parent, prefix) = (PathBuf::from(parent), format!("decklog-{name}-"));
+        let (parent, prefix) = (temp_dir(), format!("decklog-{name}-"));
         warn_about_abandoned_dirs(&parent, &prefix);
         let path = std::path::absolute(parent.join(format!("{prefix}{:012x}", rand::random::<u64>() >> 16)));
         path.and_then(Self::create).map_err(|error| UnsuitableTempDir { parent, why: error.to_string() })
@@ -60,14 +59,7 @@ impl TemporaryDir {
     /// Fails if the file system has less than `needed_bytes` free. The tool must not fill the disk, because a
     /// production member may share it.
     pub fn check_space(&self, needed_bytes: u64) -> Result<(), UnsuitableTempDir> {
-        // Some file systems do not report their size.
-        let disk = rustix::fs::statvfs(self.path()).ok().filter(|disk| disk.f_blocks > 0);
-        let free = disk.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
-        if free >= needed_bytes {
-            return Ok(());
-        }
-        let (free, needed) = (table::size(free), table::size(needed_bytes));
-        Err(self.unsuitable(format!("it has {free} free, and the copy needs {needed}")))
+        check_space(self.path(), needed_bytes).map_err(|why| self.unsuitable(why))
     }
 
     /// Writes a snapshot in this directory, and renames it to `file` once it is complete and fsynced.
@@ -90,6 +82,34 @@ impl TemporaryDir {
         lock.lock().unwrap_or_default();
         Ok(Self { dir, _lock: lock })
     }
+}
+
+/// Creates a file in `$TMPDIR` if `needed_bytes` are free there, and unlinks it. Its data therefore disappears with the
+/// process, even after `kill -9`.
+pub(crate) fn unlinked_file(needed_bytes: u64) -> Result<File, UnsuitableTempDir> {
+    let parent = temp_dir();
+    let path = parent.join(format!("decklog-{:016x}", rand::random::<u64>()));
+    let create = || {
+        let file = private_file().read(true).create_new(true).open(&path)?;
+        fs::remove_file(&path).map(|()| file)
+    };
+    check_space(&parent, needed_bytes)
+        .and_then(|()| create().map_err(|error| error.to_string()))
+        .map_err(|why| UnsuitableTempDir { parent, why })
+}
+
+fn temp_dir() -> PathBuf {
+    std::env::var_os("TMPDIR").filter(|path| !path.is_empty()).unwrap_or("/tmp".into()).into()
+}
+
+fn check_space(directory: &Path, needed_bytes: u64) -> Result<(), String> {
+    // Some file systems do not report their size.
+    let disk = rustix::fs::statvfs(directory).ok().filter(|disk| disk.f_blocks > 0);
+    let free = disk.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+    if free >= needed_bytes {
+        return Ok(());
+    }
+    Err(format!("it has {} free, and the copy needs {}", table::size(free), table::size(needed_bytes)))
 }
 
 /// Warns about temporary directories that earlier runs left behind. A run locks its directory before it writes data, so

@@ -300,6 +300,7 @@ impl State {
         self.start = point;
         self.end = point;
         self.bytes = 0;
+        self.unreliable.clear();
         self.unsaved_since.get_or_insert(point.time);
     }
 }

@@ -26,11 +26,22 @@ pub(crate) trait BackupHost: Send + Sync {
     /// Waits until every entry that was committed before this call has been applied (a read barrier). Returns the
     /// applied index.
     fn catch_up(&self) -> Result<u64, Error>;
-    /// Captures the state after the latest applied entry, for a full backup.
-    fn capture_state(&self) -> Result<SnapshotSource, Error>;
     /// Returns this member's identity for segment headers, or `None` if its data directory has no incarnation (the
     /// random ID of a data directory).
     fn author(&self) -> Option<SegmentAuthor>;
+    /// Reads the timeline number and encryption key ID that this member persisted for the configured backup target
+    /// before startup.
+    fn read_backup_state(&self) -> Option<BackupState>;
+    fn write_backup_state(&self, state: &BackupState) -> io::Result<()>;
+    /// Runs a long job, such as a full backup, in the background, so that the backup writer can continue to write
+    /// segments.
+    fn spawn(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()>;
+}
+
+/// What the backup writer needs only if it runs in a member of the cluster, as opposed to a client.
+pub(crate) trait MemberHost: BackupHost {
+    /// Captures the state after the latest applied entry, for a full backup.
+    fn capture_state(&self) -> Result<SnapshotSource, Error>;
     /// Checks whether a segment's author belongs to this cluster, by comparing its incarnation (data directory ID) with
     /// the one known for its member ID. Returns `None` if this member has never had contact with that member ID.
     fn is_known_author(&self, author: SegmentAuthor) -> Option<bool>;
@@ -38,18 +49,11 @@ pub(crate) trait BackupHost: Send + Sync {
     fn has_removed(&self, _author: SegmentAuthor) -> bool {
         false
     }
-    /// Reads the timeline number and encryption key ID that this member persisted for the configured backup target
-    /// before startup.
-    fn read_backup_state(&self) -> Option<BackupState>;
-    fn write_backup_state(&self, state: &BackupState) -> io::Result<()>;
     /// Checks whether this member is a standby (a permanent learner) whose data is known to be wrong, and which
     /// therefore must not write the backup.
     fn has_diverged(&self) -> bool {
         false
     }
-    /// Runs a long job, such as a full backup, in the background, so that the backup writer can continue to write
-    /// segments.
-    fn spawn(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()>;
 }
 
 /// Gives the backup writer the clocks, consensus, local state and threads of a real server, as opposed to a simulated
@@ -67,10 +71,8 @@ impl BackupHost for ServerHost {
         records::now()
     }
 
-    /// Unlike `Instant`, this clock keeps running while the machine is suspended, so a suspension does not look like a
-    /// wall-clock jump.
     fn uptime(&self) -> Duration {
-        Duration::try_from(clock_gettime(system::UPTIME_CLOCK)).unwrap_or_default()
+        uptime()
     }
 
     fn leader_term(&self) -> Option<Term> {
@@ -88,13 +90,27 @@ impl BackupHost for ServerHost {
         Ok(self.consensus.status().applied.index.0)
     }
 
-    fn capture_state(&self) -> Result<SnapshotSource, Error> {
-        Ok(block_on(self.consensus.provide_snapshot())??)
-    }
-
     fn author(&self) -> Option<SegmentAuthor> {
         let author = SegmentAuthor { member: self.member.0, incarnation: self.incarnation.0 };
         (self.incarnation != Incarnation::default()).then_some(author)
+    }
+
+    fn read_backup_state(&self) -> Option<BackupState> {
+        self.state_file.read()
+    }
+
+    fn write_backup_state(&self, state: &BackupState) -> io::Result<()> {
+        self.state_file.write(state)
+    }
+
+    fn spawn(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
+        Builder::new().name("backup-base".to_owned()).spawn(work).map(drop)
+    }
+}
+
+impl MemberHost for ServerHost {
+    fn capture_state(&self) -> Result<SnapshotSource, Error> {
+        Ok(block_on(self.consensus.provide_snapshot())??)
     }
 
     fn is_known_author(&self, author: SegmentAuthor) -> Option<bool> {
@@ -110,19 +126,13 @@ impl BackupHost for ServerHost {
         self.consensus.progress().is_removed(MemberId(author.member))
     }
 
-    fn read_backup_state(&self) -> Option<BackupState> {
-        self.state_file.read()
-    }
-
-    fn write_backup_state(&self, state: &BackupState) -> io::Result<()> {
-        self.state_file.write(state)
-    }
-
     fn has_diverged(&self) -> bool {
         self.consensus.progress().standby.has_diverged()
     }
+}
 
-    fn spawn(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
-        Builder::new().name("backup-base".to_owned()).spawn(work).map(drop)
-    }
+/// Reads the machine's uptime. Unlike `Instant`, this clock keeps running while the machine is suspended, so a
+/// suspension does not look like a wall-clock jump.
+pub(crate) fn uptime() -> Duration {
+    Duration::try_from(clock_gettime(system::UPTIME_CLOCK)).unwrap_or_default()
 }

@@ -18,7 +18,6 @@ use std::time::{Duration, Instant};
 use super::monitor::BackupMonitor;
 use super::{BackupHost, SegmentId, micros};
 use crate::backup::{Archive, Error, FullBackup, Segment};
-use crate::state::snapshot::SnapshotSource;
 
 /// A new full backup is written when the current one is this old, or older than `--backup-keep` if that is shorter.
 const FULL_BACKUP_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -36,9 +35,12 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// retains the objects uploaded by every attempt.
 const MAX_FULL_BACKUP_PAUSE: Duration = Duration::from_secs(900);
 
+/// Writes the state at the end of the given segment as a full backup.
+pub(crate) type WriteFullBackup = Box<dyn FnOnce(&Archive, &Segment) -> Result<FullBackup, Error> + Send>;
+
 /// The schedule of the backup's maintenance jobs, and the job that is running. All deadlines are readings of the host's
 /// uptime.
-pub(super) struct Maintenance {
+pub(crate) struct Maintenance {
     archive: Archive,
     retention: Duration,
     host: Arc<dyn BackupHost>,
@@ -55,6 +57,9 @@ pub(super) struct Maintenance {
     /// After a failed job, no job starts before this uptime.
     not_before: Duration,
     full_backup_pause: Duration,
+    /// The size of the snapshot that was last downloaded for a full backup, or 0 in a member. A snapshot includes
+    /// history and free pages, so it can cost the source far more than the size of the full backup suggests.
+    pub snapshot_bytes: u64,
 }
 
 /// What the last successful maintenance job found in the backup.
@@ -71,7 +76,7 @@ enum Task {
     Inspect,
     Audit,
     FreeSpace,
-    WriteFullBackup(SnapshotSource),
+    WriteFullBackup(WriteFullBackup),
 }
 
 struct RunningJob {
@@ -118,6 +123,7 @@ impl Maintenance {
             next_full_backup: Duration::ZERO,
             not_before: Duration::ZERO,
             full_backup_pause: RETRY_PAUSE,
+            snapshot_bytes: 0,
         }
     }
 
@@ -140,10 +146,9 @@ impl Maintenance {
             && full_backup.is_none_or(|full_backup| self.is_outdated(full_backup, head, running_time)))
     }
 
-    /// Starts a job that writes a full backup. `state` must be the state at the end of `head`, a segment that this
-    /// member has just written.
-    pub fn write_full_backup(&mut self, head: &Segment, state: SnapshotSource) -> io::Result<()> {
-        self.start_job(Task::WriteFullBackup(state), head, head.running_time())
+    /// Starts a job that writes a full backup at the end of `head`, a segment that this member has just written.
+    pub fn write_full_backup(&mut self, head: &Segment, write: WriteFullBackup) -> io::Result<()> {
+        self.start_job(Task::WriteFullBackup(write), head, head.running_time())
     }
 
     /// Starts a pruning job if one is due. Called while segment writes fail, because the target may be full. Pruning
@@ -235,7 +240,8 @@ impl Maintenance {
         let max_age = micros(FULL_BACKUP_INTERVAL.min(self.retention));
         let is_old = !(0..=max_age).contains(&age) && head.number > full_backup.number;
         let log_bytes = head.header.log_bytes.saturating_sub(full_backup.header.log_bytes);
-        let is_outgrown = log_bytes > MIN_LOG_BYTES.max(full_backup.header.bytes.saturating_mul(2));
+        let cost_bytes = full_backup.header.bytes.max(self.snapshot_bytes);
+        let is_outgrown = log_bytes > MIN_LOG_BYTES.max(cost_bytes.saturating_mul(2));
         let is_requested = self.requested_after.is_some_and(|segment| {
             segment.timeline == full_backup.timeline && segment.number >= full_backup.number
         });
@@ -268,8 +274,8 @@ impl Job {
                 current().map(|full_backup| JobOutcome { full_backup, is_verified: false })
             }
             Task::Audit => current().map(|full_backup| self.audit(full_backup)),
-            Task::WriteFullBackup(state) => self
-                .write_full_backup(state)
+            Task::WriteFullBackup(write) => self
+                .write_full_backup(write)
                 .and_then(|()| Ok(JobOutcome { full_backup: current()?, is_verified: true })),
         };
         // Pruning may take long, and only one job runs at a time. If no full backup can restore the latest state, skip
@@ -283,9 +289,9 @@ impl Job {
         found
     }
 
-    fn write_full_backup(&self, state: SnapshotSource) -> Result<(), Error> {
+    fn write_full_backup(&self, write: WriteFullBackup) -> Result<(), Error> {
         let started = Instant::now();
-        let full_backup = self.archive.write_full_backup(&self.head, state)?;
+        let full_backup = write(&self.archive, &self.head)?;
         let name = full_backup.name();
         let revision = full_backup.header.end.revision;
         let bytes = full_backup.header.bytes;

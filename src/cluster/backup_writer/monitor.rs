@@ -19,7 +19,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Tracks the backup's progress and failures for metrics and log messages. Clones share their state.
 #[derive(Clone)]
-pub(super) struct BackupMonitor {
+pub(crate) struct BackupMonitor {
     recorder: Arc<Recorder>,
     metrics: Metrics,
     /// Shared between the writer, maintenance and sampling threads. The lock is never held while accessing the target.

@@ -89,6 +89,17 @@ impl Recorder {
         }
     }
 
+    /// Records that the buffer has every entry that was committed before the uptime `started`.
+    pub fn record_contact(&self, started: Duration) {
+        let at = &mut *self.caught_up_at.lock();
+        *at = Some(started).max(*at);
+    }
+
+    /// Waits until a burst of entries has been recorded, or `timeout` has elapsed.
+    pub fn wait_for_entries(&self, timeout: Duration) {
+        self.buffer.wait(timeout);
+    }
+
     pub(super) fn now(&self) -> ClockReading {
         self.clock.lock().read(self.host.time_of_day(), self.host.uptime())
     }
@@ -105,8 +116,7 @@ impl Recorder {
                 return Err(ConsensusError::Stopped.into());
             }
         }
-        let at = &mut *self.caught_up_at.lock();
-        *at = Some(started).max(*at);
+        self.record_contact(started);
         Ok(applied)
     }
 }

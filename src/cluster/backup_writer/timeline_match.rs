@@ -19,7 +19,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::buffer::BufferedEntries;
-use super::{Error, MemberLineage, Recorder, SegmentId};
+use super::{Error, MemberHost, MemberLineage, Recorder, SegmentId};
 use crate::backup::records::{self, Effect};
 use crate::backup::{self, Archive, FetchedSegment, ObjectDefect, REVISION_STEP, RestorePoint, Segment};
 use crate::base::ids::Revision;
@@ -37,7 +37,8 @@ const MAX_PROBES: u64 = 4;
 const MAX_DAMAGED: u64 = 4;
 
 /// Where in the backup this member's next segment belongs.
-pub(super) enum Continuation {
+#[derive(Clone)]
+pub(crate) enum Continuation {
     /// The next segment directly follows the given one, which ends with an entry that this member has.
     Unbroken(Segment),
     /// The next segment follows the given one, but is marked as coming after a gap, because entries may be missing in
@@ -113,6 +114,7 @@ enum EffectComparison {
 pub(super) struct TimelineMatcher<'a> {
     pub archive: &'a Archive,
     pub recorder: &'a Recorder,
+    pub host: &'a dyn MemberHost,
     pub cluster: &'a str,
     pub reader: &'a Reader,
     pub lineage: &'a MemberLineage,
@@ -262,7 +264,7 @@ impl TimelineMatcher<'_> {
             _ if !self.lineage.is_copy => verdict,
             // All data directories of the cluster were copied, and another member of the copied cluster has already
             // started this timeline, so this member may continue it.
-            _ if is_started_by_copy && head.header.author != self.recorder.host.author() => verdict,
+            _ if is_started_by_copy && head.header.author != self.host.author() => verdict,
             TimelineMatch::Proven => {
                 self.recorder.buffer.mark_saved_through(head.header.end.index);
                 TimelineMatch::Ancestor
@@ -275,8 +277,7 @@ impl TimelineMatcher<'_> {
     /// position and effects.
     fn match_head(&self, fetched: FetchedSegment) -> Result<TimelineMatch, Error> {
         let head = &fetched.segment;
-        let is_author_in_cluster =
-            head.header.author.and_then(|author| self.recorder.host.is_known_author(author));
+        let is_author_in_cluster = head.header.author.and_then(|author| self.host.is_known_author(author));
         if head.header.cluster != self.cluster || is_author_in_cluster == Some(false) {
             return Ok(TimelineMatch::Foreign);
         }
@@ -322,8 +323,7 @@ impl TimelineMatcher<'_> {
         // the changes to compare. If this cluster has removed the member that wrote the segment, they have a common
         // past, but that member's last entries may not be part of this cluster's history. So the removal makes a match
         // possible, but never proves one.
-        let is_by_removed_member =
-            head.header.author.is_some_and(|author| self.recorder.host.has_removed(author));
+        let is_by_removed_member = head.header.author.is_some_and(|author| self.host.has_removed(author));
         let effects = self.compare_effects(fetched)?;
         let is_same_cluster = is_known_author || effects == EffectComparison::Equal;
         Ok(match effects {

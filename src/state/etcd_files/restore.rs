@@ -46,7 +46,15 @@ impl Restore {
     /// # Errors
     /// `Io`, `Damaged`.
     pub fn open(path: &Path, bump: Option<i64>) -> Result<Self, Error> {
-        let file = File::open(path)?;
+        Self::load(File::open(path)?, bump)
+    }
+
+    /// Loads a snapshot from a file that may no longer have a path. `name` identifies it in errors.
+    pub(crate) fn from_open_file(file: std::fs::File, name: String) -> Result<Self, Error> {
+        Self::load(File::from_open_file(file, name)?, None)
+    }
+
+    fn load(file: File, bump: Option<i64>) -> Result<Self, Error> {
         let mut buckets = file.buckets()?;
         let keys = buckets.remove("key".as_bytes()).ok_or_else(|| file.damaged("it has no key bucket"))?;
         let (mut rows, mut scheduled, mut finished) = (Vec::new(), None, None);
@@ -153,6 +161,21 @@ impl Restore {
             Ok(())
         })?;
         Ok(pairs.into_values().collect())
+    }
+
+    /// Passes each stored change to `on_change`, in revision order, and stops at the first error.
+    pub(crate) fn visit_changes<E: From<Error>>(
+        &self,
+        on_change: &mut dyn FnMut(StoredChange) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut failure = None;
+        let visited = self.file.visit(&self.keys, &mut |key, pair| {
+            let (at, tombstone) = decode_revision(&self.file, &key)?;
+            // The traversal stops only on its own error type, so the callback's error is passed around it.
+            failure = on_change(StoredChange { at, tombstone, pair }).err();
+            if failure.is_some() { Err(self.file.damaged("reading was aborted")) } else { Ok(()) }
+        });
+        failure.map_or(visited.map_err(E::from), Err)
     }
 
     /// Returns whether authentication is enabled in the snapshot.

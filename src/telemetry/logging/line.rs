@@ -16,7 +16,7 @@ use super::queue::LossReport;
 const USUAL_BYTES: usize = 512;
 /// Maps module paths to the paths that they had in earlier releases. Log lines show the released path, because users
 /// filter on it.
-const RELEASED_TARGETS: [(&str, &str); 15] = [
+const RELEASED_TARGETS: [(&str, &str); 16] = [
     ("decklog::api::front::not_serving", "decklog::api::front::absence"),
     ("decklog::backup::full_backup", "decklog::archive::base"),
     ("decklog::backup", "decklog::archive"),
@@ -32,6 +32,7 @@ const RELEASED_TARGETS: [(&str, &str); 15] = [
     ("decklog::server::startup::state_file", "decklog::server::startup::notes_file"),
     ("decklog::storage::datadir::unopened", "decklog::storage::datadir::vacancy"),
     ("decklog::storage::engine::row_checksum", "decklog::storage::engine::row_sum"),
+    ("decklog::tools::listener", "decklog::tools::proxy"),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,7 +19,7 @@ use crate::wire::etcdserverpb::SnapshotRequest;
 
 /// How many bytes are written between fsyncs. A single fsync at the end would stall a server on the same disk for too
 /// long.
-const SYNC_BYTES: usize = 8 << 20;
+pub(crate) const SYNC_BYTES: usize = 8 << 20;
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(10);
 const STANDARD_OUTPUT: &str = "/dev/stdout";
 /// A snapshot ends with the SHA-256 of its data.
@@ -39,6 +39,34 @@ pub(crate) enum SaveError {
     Terminal,
     #[error("the snapshot does not match its digest: discard the output, and try again")]
     Damaged,
+}
+
+/// Verifies the trailing digest of a snapshot while it arrives.
+pub(crate) struct DigestCheck {
+    digest: Context,
+    /// The last bytes received, which are the digest if no more follow.
+    held: Vec<u8>,
+}
+
+impl Default for DigestCheck {
+    fn default() -> Self {
+        Self { digest: Context::new(&SHA256), held: Vec::new() }
+    }
+}
+
+impl DigestCheck {
+    /// Takes the next chunk of the snapshot, and writes the bytes that cannot be part of the digest to `output`.
+    pub fn write_data(&mut self, blob: &[u8], output: &mut impl Write) -> io::Result<()> {
+        self.held.extend_from_slice(blob);
+        let data = self.held.drain(..self.held.len().saturating_sub(DIGEST_BYTES));
+        self.digest.update(data.as_slice());
+        output.write_all(data.as_slice())
+    }
+
+    /// Returns the snapshot's digest, or `None` if it does not match the data.
+    pub fn finish(self) -> Option<Vec<u8>> {
+        (self.digest.finish().as_ref() == self.held).then_some(self.held)
+    }
 }
 
 /// Saves the server's snapshot to `path`, and returns the text to print. The client's timeout applies to the whole
@@ -108,18 +136,10 @@ async fn fetch_to_output(client: &EtcdClient) -> Result<(), SaveError> {
     if output.is_terminal() {
         return Err(SaveError::Terminal);
     }
-    let (mut digest, mut held) = (Context::new(&SHA256), Vec::new());
-    let write = |blob: &[u8]| {
-        held.extend_from_slice(blob);
-        let data = held.drain(..held.len().saturating_sub(DIGEST_BYTES));
-        digest.update(data.as_slice());
-        output.write_all(data.as_slice()).map_err(&failed)
-    };
-    fetch(client, write).await?;
-    if digest.finish().as_ref() != held {
-        return Err(SaveError::Damaged);
-    }
-    output.write_all(&held).and_then(|()| output.flush()).map_err(failed)
+    let mut check = DigestCheck::default();
+    fetch(client, |blob| check.write_data(blob, &mut output).map_err(&failed)).await?;
+    let digest = check.finish().ok_or(SaveError::Damaged)?;
+    output.write_all(&digest).and_then(|()| output.flush()).map_err(failed)
 }
 
 /// Passes each chunk of the server's snapshot to `write`. Returns the server version from the responses.

@@ -10,10 +10,12 @@ use super::*;
 use crate::backup::{ObjectDefect, ObjectIter, ObjectTarget, SegmentAuthor};
 use crate::base::ids::{ClusterId, LogPosition, Term};
 use crate::cluster::backup_writer::{
-    BackupState, BackupWriterParts, Error as WriterError, MemberLineage, RecorderStart, SegmentWriter,
+    BackupState, BackupWriterParts, Error as WriterError, MemberHost, MemberLineage, RecorderStart,
+    SegmentWriter,
 };
 use crate::pipeline::apply::Applier;
 use crate::state::ReplicatedState;
+use crate::state::snapshot::SnapshotSource;
 use crate::storage::MemoryStore;
 use crate::telemetry::metrics::Metrics;
 
@@ -99,15 +101,7 @@ impl BackupHost for IdleLeader {
         Ok(0)
     }
 
-    fn capture_state(&self) -> Result<SnapshotSource, WriterError> {
-        Ok(self.applier.lock().capture(Instant::now() + Duration::from_secs(3600)))
-    }
-
     fn author(&self) -> Option<SegmentAuthor> {
-        None
-    }
-
-    fn is_known_author(&self, _author: SegmentAuthor) -> Option<bool> {
         None
     }
 
@@ -122,6 +116,16 @@ impl BackupHost for IdleLeader {
     fn spawn(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
         work();
         Ok(())
+    }
+}
+
+impl MemberHost for IdleLeader {
+    fn capture_state(&self) -> Result<SnapshotSource, WriterError> {
+        Ok(self.applier.lock().capture(Instant::now() + Duration::from_secs(3600)))
+    }
+
+    fn is_known_author(&self, _author: SegmentAuthor) -> Option<bool> {
+        None
     }
 }
 

@@ -78,7 +78,13 @@ impl File {
             }
             _ => {}
         }
-        let file = fs::File::open(path).map_err(io_error)?;
+        Self::from_open_file(fs::File::open(path).map_err(io_error)?, name)
+    }
+
+    /// Reads a file that may no longer have a path. `name` identifies it in errors.
+    pub(crate) fn from_open_file(file: fs::File, name: String) -> Result<Self, Error> {
+        let io_error = |source| Error::Io { path: name.clone(), source };
+        let damaged = |detail: &str| Error::Damaged { path: name.clone(), detail: detail.to_owned() };
         let bytes = file.metadata().map_err(io_error)?.len();
         let Some(meta) = newest_meta(&file).map_err(io_error)? else {
             return Err(damaged(&explain_missing_header(&file).map_err(io_error)?));

@@ -14,7 +14,8 @@ use super::world::{BOOT_TIME, RETENTION};
 use crate::backup::{Archive, SegmentAuthor};
 use crate::base::ids::{ClusterId, LogIndex, LogPosition, Term};
 use crate::cluster::backup_writer::{
-    BackupHost, BackupState, BackupWriterParts, Error, MemberLineage, RecorderStart, SegmentWriter,
+    BackupHost, BackupState, BackupWriterParts, Error, MemberHost, MemberLineage, RecorderStart,
+    SegmentWriter,
 };
 use crate::pipeline::apply::Applier;
 use crate::pipeline::consensus::ConsensusError;
@@ -186,16 +187,8 @@ impl BackupHost for SimMachine {
         Ok(self.with_applier(|applier| applier.position().index.0))
     }
 
-    fn capture_state(&self) -> Result<SnapshotSource, Error> {
-        Ok(self.with_applier(|applier| applier.capture(Instant::now() + Duration::from_secs(3600))))
-    }
-
     fn author(&self) -> Option<SegmentAuthor> {
         Some(self.local_author)
-    }
-
-    fn is_known_author(&self, author: SegmentAuthor) -> Option<bool> {
-        self.authors.iter().find(|known| known.member == author.member).map(|known| *known == author)
     }
 
     fn read_backup_state(&self) -> Option<BackupState> {
@@ -210,5 +203,15 @@ impl BackupHost for SimMachine {
     fn spawn(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
         self.state.lock().jobs.push(work);
         Ok(())
+    }
+}
+
+impl MemberHost for SimMachine {
+    fn capture_state(&self) -> Result<SnapshotSource, Error> {
+        Ok(self.with_applier(|applier| applier.capture(Instant::now() + Duration::from_secs(3600))))
+    }
+
+    fn is_known_author(&self, author: SegmentAuthor) -> Option<bool> {
+        self.authors.iter().find(|known| known.member == author.member).map(|known| *known == author)
     }
 }

@@ -1,13 +1,13 @@
 //! Builds the header of a change log segment: its link to the previous segment, the origin of its timeline, and which
 //! of its timestamps are reliable.
 
-use super::{Goal, SegmentWriter};
+use super::{Goal, SegmentAppender};
 use crate::backup::{Segment, SegmentHeader, SegmentTimes, TimelineEnd, TimelineOrigin};
 use crate::cluster::backup_writer::buffer::SegmentEntries;
 use crate::cluster::backup_writer::timeline_match::Continuation;
 use crate::cluster::backup_writer::{Error, micros};
 
-impl SegmentWriter {
+impl SegmentAppender {
     pub(super) fn header(
         &self,
         continuation: &Continuation,

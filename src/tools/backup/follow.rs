@@ -1,0 +1,171 @@
+//! `decklog backup follow`, which writes a continuous backup of any etcd cluster (the *source*) as a client that only
+//! reads. A process that runs this command is a *backup follower*. It has no data directory: the backup is its only
+//! state. `docs/internals/backup-follow.md` explains the rules.
+//!
+//! - `follower` is the main loop. For each `connection`, it finds the `head` of the backup, asks `resume` whether the
+//!   source still has that history, and then writes segments.
+//! - `feed` records the revisions from a `watch`, with the TTLs of their `leases`.
+//! - `full_backup` turns a `download` of a snapshot into a full backup.
+//! - `health` reports whether the backup is current.
+//!
+//! The main thread runs the network tasks. All access to the backup target is on other threads, so a slow target never
+//! blocks the watch.
+
+mod connection;
+mod download;
+mod error;
+mod feed;
+mod follower;
+mod full_backup;
+mod head;
+mod health;
+mod host;
+mod leases;
+mod resume;
+mod watch;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use clap::Args;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use crate::backup::Archive;
+use crate::config::{
+    AwsVariables, BackupLocation, LogConfig, parse_backup_target, parse_command_time, parse_retention,
+};
+use crate::net::client::ConnectionArguments;
+use crate::net::tls::TlsArguments;
+use crate::server::process::{self, StopSignals};
+use crate::telemetry::logging;
+use crate::tools::listener::Listener;
+use crate::tools::temporary;
+use connection::Connector;
+use error::Error;
+use health::Health;
+
+/// How long a shutdown waits for the last segment. Docker kills a container 10 s after SIGTERM.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
+
+#[derive(Args)]
+#[command(mut_arg("command_timeout", |flag| flag.help("Time without a response before the next endpoint is tried. Default: 3s")))]
+pub(super) struct Flags {
+    /// Backup directory or s3://BUCKET/PREFIX.
+    #[arg(long, env = TlsArguments::variable("ETCD_BACKUP_TO"), value_name = "URL")]
+    to: String,
+    /// How long each restore point is kept.
+    #[arg(long, env = TlsArguments::variable("ETCD_BACKUP_KEEP"), value_name = "TIME")]
+    #[arg(value_parser = parse_retention, default_value = "7d")]
+    backup_keep: Duration,
+    /// File with the key that encrypts the backup.
+    #[arg(long, env = TlsArguments::variable("ETCD_BACKUP_KEY_FILE"), value_name = "FILE")]
+    backup_key_file: Option<PathBuf>,
+    /// Address for /metrics, /readyz and /livez, which are served without TLS.
+    #[arg(long, env = TlsArguments::variable("ETCD_BACKUP_METRICS_ADDR"), value_name = "HOST:PORT")]
+    metrics_addr: Option<String>,
+    /// Time limit for downloading the snapshot of a full backup. etcd cannot reuse freed space meanwhile.
+    #[arg(long, env = TlsArguments::variable("ETCD_BACKUP_SNAPSHOT_TIMEOUT"), value_name = "TIME")]
+    #[arg(value_parser = parse_command_time, default_value = "5m")]
+    snapshot_timeout: Duration,
+    /// Back up the cluster with this hexadecimal ID although the target holds other clusters, as after a restore.
+    #[arg(long, env = TlsArguments::variable("ETCD_BACKUP_ACCEPT_CLUSTER"), value_name = "ID")]
+    #[arg(value_parser = |text: &str| u64::from_str_radix(text.trim(), 16))]
+    accept_cluster: Option<u64>,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+/// What all threads of the command share.
+struct Context {
+    flags: Flags,
+    location: BackupLocation,
+    archive: Archive,
+    health: Arc<Health>,
+    /// The main thread's runtime, through which the other threads make their calls to the source.
+    runtime: Handle,
+    is_stopping: AtomicBool,
+}
+
+impl Context {
+    fn check_running(&self) -> Result<(), Error> {
+        if self.is_stopping.load(Ordering::Relaxed) { Err(Error::Stopping) } else { Ok(()) }
+    }
+}
+
+/// Runs the command until a startup check fails or a stop signal arrives.
+pub(super) fn run(flags: Flags) -> ExitCode {
+    process::use_small_pages();
+    process::abort_on_panic(logging::print_exit_reason);
+    // Other threads use the runtime's timers until the process exits, and would panic if it were shut down.
+    let runtime =
+        Builder::new_current_thread().enable_all().build().map(|runtime| Box::leak(Box::new(runtime)));
+    match runtime.map_err(Error::System).and_then(|runtime| runtime.block_on(serve(flags))) {
+        Ok(()) => {
+            logging::finish();
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            logging::print_exit_reason(&format!("decklog backup follow: {}", error.with_startup_advice()));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn serve(flags: Flags) -> Result<(), Error> {
+    logging::begin(&LogConfig { level: "info".to_owned(), json: true, outputs: Vec::new() })?;
+    let connector = Connector::new(flags.connection.clone())?;
+    let mut signals = StopSignals::listen().map_err(Error::System)?;
+    let health = Arc::new(Health::new());
+    if let Some(address) = &flags.metrics_addr {
+        let address = address.strip_prefix("http://").unwrap_or(address);
+        tokio::spawn(health.clone().serve(Listener::open("--metrics-addr", address).await?));
+    }
+    // The context is never dropped, because an S3 target owns a runtime, which must not be dropped within another.
+    let context: &'static Context = Box::leak(Box::new(check_flags(flags, health)?));
+    let (report, mut ended) = oneshot::channel();
+    std::thread::Builder::new()
+        .name("backup".to_owned())
+        .spawn(move || drop(report.send(follower::run(context, connector))))
+        .map_err(Error::System)?;
+    let signal = tokio::select! {
+        result = &mut ended => return result.expect("a panic aborts the process"),
+        signal = signals.wait() => signal,
+    };
+    context.is_stopping.store(true, Ordering::Relaxed);
+    if context.health.writing.get() == 1 && timeout(SHUTDOWN_TIMEOUT, ended).await.is_err() {
+        tracing::warn!("stopping before the newest writes are saved");
+    }
+    tracing::info!(signal, "stopped");
+    Ok(())
+}
+
+/// Makes the checks that need neither the source nor the backup target.
+fn check_flags(flags: Flags, health: Arc<Health>) -> Result<Context, Error> {
+    let invalid = |reason: String| Error::InvalidTarget { given: flags.to.clone(), reason };
+    let (location, shell_syntax) =
+        parse_backup_target(&flags.to).map_err(|reason| invalid(reason.to_owned()))?;
+    if let Some(syntax) = shell_syntax {
+        return Err(invalid(format!(
+            "it contains {syntax}, and is not processed by a shell; give the plain path"
+        )));
+    }
+    if flags.snapshot_timeout.is_zero() {
+        return Err(Error::ZeroTimeout("--snapshot-timeout"));
+    }
+    temporary::unlinked_file(0)?;
+    let variables = AwsVariables::from_env(&std::env::vars_os().collect::<Vec<_>>());
+    let archive = Archive::open(&location, flags.backup_key_file.as_deref(), &variables)?;
+    Ok(Context {
+        flags,
+        location,
+        archive,
+        health,
+        runtime: Handle::current(),
+        is_stopping: AtomicBool::new(false),
+    })
+}

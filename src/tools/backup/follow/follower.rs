@@ -1,0 +1,227 @@
+//! The main loop of `decklog backup follow`. Each connection starts from what the backup target holds, so a restart, a
+//! change of endpoint and a takeover from another process all take the same path.
+
+mod session;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use super::connection::{Connection, Connector};
+use super::full_backup::FullBackups;
+use super::head::{Head, Listing};
+use super::host::ClientHost;
+use super::resume::{SavedHistory, Verdict};
+use super::watch::KeyWatch;
+use super::{Context, Error};
+use crate::backup::{RestorePoint, SegmentAuthor};
+use crate::base::ids::{ClusterId, LogIndex, LogPosition, Revision};
+use crate::cluster::backup_writer::{
+    AppenderParts, Continuation, MemberLineage, RecorderStart, SegmentAppender,
+};
+use crate::server::process;
+
+/// Memory for the writes that are not yet saved, and for the segment that is being uploaded.
+const MEMORY_BYTES: usize = 88 << 20;
+const MIN_RECONNECT_PAUSE: Duration = Duration::from_millis(100);
+const MAX_RECONNECT_PAUSE: Duration = Duration::from_secs(3);
+/// After this many watches have failed to catch up, the backup continues after a gap. Each attempt makes etcd read the
+/// backlog again, and events that it has lost would never arrive.
+const MAX_CATCH_UPS: u32 = 3;
+
+struct Follower {
+    context: &'static Context,
+    host: Arc<ClientHost>,
+    appender: SegmentAppender,
+    full_backups: FullBackups,
+    /// The author of the last segment that this process wrote, or of the head that it found abandoned.
+    own_author: Option<SegmentAuthor>,
+    /// Until this process writes a segment or waits for another writer, a failure of the target is taken for a wrong
+    /// setting, and ends the process.
+    is_starting: bool,
+    /// The number of watches that have tried to continue the backup since one last caught up.
+    catch_ups: u32,
+    reconnect_pause: Duration,
+}
+
+/// A watch, and where in the backup its revisions belong.
+struct Resumption {
+    continuation: Continuation,
+    /// The restore point just before the watch's next revision.
+    start: RestorePoint,
+    watch: KeyWatch,
+}
+
+/// Writes the backup until the process is stopping. Fails only at startup.
+pub(super) fn run(context: &'static Context, mut connector: Connector) -> Result<(), Error> {
+    let connection = context.runtime.block_on(connector.connect())?;
+    context.runtime.block_on(connection.check_root_role())?;
+    Listing::read(context, connection.cluster())?;
+    context.archive.check_exclusive()?;
+    context.runtime.spawn(context.health.clone().warn_while_stale());
+    let mut follower = Follower::new(context, connection.cluster());
+    let mut connected = Ok(connection);
+    loop {
+        let Err(error) = connected.and_then(|connection| follower.follow(&connection));
+        let monitor = &follower.appender.monitor;
+        match error {
+            _ if context.check_running().is_err() => return Ok(()),
+            Error::OtherWriter => {}
+            Error::Source(_) => monitor.report_failure("cannot follow the cluster; reconnecting", &error),
+            _ if follower.is_starting => return Err(error),
+            _ => monitor.report_failure("cannot write the backup; retrying", &error),
+        }
+        thread::park_timeout(follower.reconnect_pause);
+        follower.reconnect_pause = MAX_RECONNECT_PAUSE.min(follower.reconnect_pause * 2);
+        connected = context.runtime.block_on(connector.connect()).map_err(Error::from);
+    }
+}
+
+impl Follower {
+    fn new(context: &'static Context, cluster: u64) -> Self {
+        let host = Arc::new(ClientHost::new(context.runtime.clone()));
+        let appender = SegmentAppender::new(AppenderParts {
+            archive: context.archive.clone(),
+            retention: context.flags.backup_keep,
+            cluster: ClusterId(cluster),
+            // A new timeline never claims to supersede another. An emptied etcd would become the default restore.
+            lineage: MemberLineage::default(),
+            host: host.clone(),
+            metrics: context.health.writer_metrics.clone(),
+            start: RecorderStart {
+                position: LogPosition::default(),
+                revision: Revision(0),
+                replayed_through: LogIndex(0),
+            },
+            memory: MEMORY_BYTES,
+        });
+        Self {
+            context,
+            host,
+            full_backups: FullBackups::new(context, appender.monitor.clone()),
+            appender,
+            own_author: None,
+            is_starting: true,
+            catch_ups: 0,
+            reconnect_pause: MIN_RECONNECT_PAUSE,
+        }
+    }
+
+    /// Writes the backup from one connection, for as long as that is possible.
+    fn follow(&mut self, connection: &Arc<Connection>) -> Result<Infallible, Error> {
+        let listing = self.wait_for_other_writer(connection)?;
+        let resumption = self.resume(connection, listing)?;
+        self.write(connection, resumption)
+    }
+
+    /// Returns the backup's listing once no other process is writing this cluster's newest timeline.
+    fn wait_for_other_writer(&mut self, connection: &Connection) -> Result<Listing, Error> {
+        let mut abandoned = None;
+        loop {
+            self.context.health.forget_revisions();
+            self.appender.check_mounted()?;
+            let listing = Listing::read(self.context, connection.cluster())?;
+            let head = match listing.head {
+                Some(head)
+                    if abandoned.as_ref() != Some(&head.segment.digest) && self.must_wait_for(&head)? =>
+                {
+                    head
+                }
+                _ => return Ok(listing),
+            };
+            self.appender.record_head(&head.segment);
+            self.report_progress();
+            let writer = if head.is_by_follower() { "decklog backup follow" } else { "a member" };
+            tracing::info!(
+                writer,
+                timeline = head.segment.timeline,
+                "waiting while another process writes the backup"
+            );
+            abandoned = Some(head.wait_until_abandoned(self.context, connection)?.digest);
+        }
+    }
+
+    fn must_wait_for(&self, head: &Head) -> Result<bool, Error> {
+        // At startup, the head was probably written by this process's predecessor, and a wait could grow the backlog
+        // into a gap. Without a full backup, though, a wait loses nothing, and a takeover could abort another process's
+        // snapshot download.
+        Ok(match (head.is_by_follower(), self.is_starting) {
+            (false, _) => true,
+            (true, true) => self.context.archive.full_backup_before(&head.segment)?.is_none(),
+            (true, false) => head.segment.header.author != self.own_author,
+        })
+    }
+
+    /// Opens a watch, and decides whether it continues the head, follows a gap, or starts a timeline.
+    fn resume(&mut self, connection: &Arc<Connection>, listing: Listing) -> Result<Resumption, Error> {
+        let runtime = &self.context.runtime;
+        let mut continuation = Continuation::NewTimeline { timeline: listing.next_timeline, ancestor: None };
+        // A member's entries have raft indexes and terms, which a client cannot continue.
+        if let Some(head) = listing.head.filter(Head::is_by_follower) {
+            self.appender.record_head(&head.segment);
+            self.own_author = head.segment.header.author;
+            let start = head.segment.header.end;
+            match self.compare(connection, &head)? {
+                Verdict::Same(watch) => {
+                    return Ok(Resumption {
+                        continuation: Continuation::Unbroken(head.segment),
+                        start,
+                        watch: *watch,
+                    });
+                }
+                Verdict::Gap(reason) => {
+                    tracing::warn!(
+                        reason,
+                        last_saved_revision = start.revision,
+                        "cannot continue the backup without a gap"
+                    );
+                    continuation = Continuation::AfterGap(head.segment);
+                }
+                Verdict::Different => tracing::warn!(
+                    timeline = head.segment.timeline,
+                    last_saved_revision = start.revision,
+                    "the cluster's history differs from the backup, so it was restored, reverted or emptied"
+                ),
+            }
+        }
+        self.appender.check_key()?;
+        let revision = runtime.block_on(connection.barrier())?.revision;
+        let watch = runtime.block_on(KeyWatch::open(connection, revision.saturating_add(1)))?;
+        let index = continuation.previous().map_or(0, |previous| previous.header.end.index) + 1;
+        Ok(Resumption {
+            continuation,
+            start: RestorePoint { index, revision, ..RestorePoint::default() },
+            watch,
+        })
+    }
+
+    fn compare(&mut self, connection: &Arc<Connection>, head: &Head) -> Result<Verdict, Error> {
+        let Context { archive, runtime, .. } = self.context;
+        let saved = SavedHistory::read(archive, &head.segment)?;
+        let current = runtime.block_on(connection.barrier())?.revision;
+        self.catch_ups = self.catch_ups.saturating_add(1);
+        Ok(if current < head.segment.header.end.revision {
+            Verdict::Different
+        } else if head.is_damaged {
+            Verdict::Gap("the newest segment is damaged")
+        } else if head.segment.key.is_none() && archive.key_id().is_some() {
+            Verdict::Gap("encryption starts with a new full backup")
+        } else if self.catch_ups > MAX_CATCH_UPS {
+            Verdict::Gap("the watch has repeatedly failed to catch up")
+        } else {
+            runtime.block_on(saved.compare(connection, current))?
+        })
+    }
+
+    /// Notes that both the source and the target work, which ends the startup.
+    fn report_progress(&mut self) {
+        self.reconnect_pause = MIN_RECONNECT_PAUSE;
+        if std::mem::take(&mut self.is_starting) {
+            let Context { flags, location, archive, .. } = self.context;
+            let key = archive.key_id().unwrap_or("none");
+            tracing::info!(to = %location, keep = ?flags.backup_keep, key, "started the continuous backup");
+            process::notify_ready(std::env::var("NOTIFY_SOCKET").ok().as_deref());
+        }
+    }
+}

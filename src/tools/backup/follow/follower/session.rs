@@ -1,0 +1,203 @@
+//! Writes the segments and full backups of one watch. The watch stays open while the target fails, so an outage leaves
+//! a gap only if it overflows the buffer.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Follower, Resumption};
+use crate::backup::{self, Segment};
+use crate::cluster::backup_writer::{
+    self, Continuation, Goal, HEARTBEAT_INTERVAL, SAVE_INTERVAL, TICK, uptime,
+};
+use crate::tools::backup::follow::connection::Connection;
+use crate::tools::backup::follow::error::{Error, SourceError};
+use crate::tools::backup::follow::feed::Feed;
+
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// The progress of saving the revisions of one watch.
+struct Session<'a> {
+    follower: &'a mut Follower,
+    feed: Arc<Feed>,
+    continuation: Continuation,
+    /// The uptime at which the last successful save started. `None` before the first one.
+    saved_at: Option<Duration>,
+    /// Whether the last save failed, in which case its segments may exist nevertheless.
+    is_in_doubt: bool,
+}
+
+impl Follower {
+    /// Saves the revisions of a watch until it ends, another process takes over, or this process is stopping.
+    pub(super) fn write(
+        &mut self,
+        connection: &Arc<Connection>,
+        resumption: Resumption,
+    ) -> Result<Infallible, Error> {
+        let Resumption { continuation, start, watch } = resumption;
+        let context = self.context;
+        let full_backup =
+            continuation.head().map_or(Ok(None), |head| context.archive.full_backup_before(head))?;
+        // A full backup that is listed may be one that this process has already found to be damaged.
+        if full_backup.is_none() {
+            self.appender.monitor.set_has_full_backup(false);
+            context.health.set_restorable(None);
+        }
+        self.appender.maintenance.invalidate_inspection();
+        let feed = Arc::new(Feed::new(connection.clone(), self.appender.recorder.clone(), start));
+        self.host.attach(&feed);
+        let task = context.runtime.spawn(feed.clone().run(watch, context.health.clone()));
+        let mut session =
+            Session { follower: self, feed: feed.clone(), continuation, saved_at: None, is_in_doubt: false };
+        context.health.writing.set(1);
+        let result = session.run();
+        context.health.writing.set(0);
+        feed.close();
+        self.full_backups.discard_snapshot();
+        let reason = context.runtime.block_on(task).expect("a panic aborts the process");
+        result.and(Err(reason.into()))
+    }
+}
+
+impl Session<'_> {
+    /// Returns `Ok` once the watch has ended or the process is stopping.
+    fn run(&mut self) -> Result<(), Error> {
+        while !self.feed.is_closed() && self.follower.context.check_running().is_ok() {
+            if uptime() >= self.follower.appender.not_before
+                && let Err(error) = self.step()
+            {
+                self.handle_failure(error)?;
+            }
+            self.follower.appender.recorder.wait_for_entries(TICK);
+        }
+        // The source may be lost for good, so save what has arrived. At shutdown, first fetch the remaining writes.
+        let goal = self.follower.appender.confirmed_goal();
+        if self.continuation.head().is_some() && (goal.is_ok() || self.feed.index() > self.saved_index()) {
+            let goal = goal.unwrap_or_else(|_ended| self.follower.appender.buffered_goal());
+            match self.save(goal) {
+                Ok(_) | Err(Error::OtherWriter | Error::Target(backup::Error::Exists(_))) => {}
+                Err(error) => {
+                    self.follower.appender.monitor.report_failure("cannot save the newest writes", &error)
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Schedules a retry, or returns the error if this watch cannot continue the backup.
+    fn handle_failure(&mut self, error: Error) -> Result<(), Error> {
+        let appender = &mut self.follower.appender;
+        match error {
+            // The next save finds out who has created the segment, and the watch reports its own failures.
+            Error::Target(backup::Error::Exists(_)) | Error::Source(SourceError::WatchEnded) => {}
+            Error::OtherWriter => {
+                appender.maintenance.resign();
+                self.follower.report_progress();
+                return Err(error);
+            }
+            Error::Writer(backup_writer::Error::HeadLost(_) | backup_writer::Error::BackupMissing) => {
+                self.follower.context.health.set_restorable(None);
+                return Err(error);
+            }
+            _ if self.follower.is_starting => return Err(error),
+            _ => {
+                appender.monitor.report_failure("cannot write the backup; retrying", &error);
+                appender.not_before = appender.not_before.max(uptime() + RETRY_PAUSE);
+            }
+        }
+        Ok(())
+    }
+
+    fn step(&mut self) -> Result<(), Error> {
+        let head = self.save_if_due()?;
+        let Follower { context, appender, full_backups, .. } = &mut *self.follower;
+        full_backups.poll(&head);
+        let needs_full_backup = appender.needs_full_backup(&head)?;
+        let has_full_backup = !appender.monitor.lacks_full_backup();
+        context.health.set_restorable(has_full_backup.then_some(head.header.end.revision));
+        if !needs_full_backup {
+            return Ok(());
+        }
+        // Both steps of a full backup begin with a new segment, which proves that this process is still the writer.
+        if full_backups.has_snapshot() {
+            let head = self.save_current()?;
+            self.follower.full_backups.upload(&mut self.follower.appender, &head)?;
+        } else if let Some(last) = full_backups.may_download(appender, &head)? {
+            let head = self.save_current()?;
+            self.follower.full_backups.download(self.feed.clone(), head, last)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the newest segment, after writing one if that is due.
+    fn save_if_due(&mut self) -> Result<Segment, Error> {
+        let appender = &self.follower.appender;
+        let Some((head, saved_at)) = self.continuation.head().zip(self.saved_at) else {
+            let head = self.save_current()?;
+            self.follower.report_progress();
+            let endpoint = &self.feed.connection.endpoint;
+            tracing::info!(
+                endpoint,
+                cluster = head.header.cluster,
+                revision = head.header.end.revision,
+                "following the cluster"
+            );
+            return Ok(head);
+        };
+        // While there is no full backup, waiting processes expect segments as a sign of life even without writes.
+        let idle_interval =
+            if appender.monitor.lacks_full_backup() { SAVE_INTERVAL } else { HEARTBEAT_INTERVAL };
+        match appender.due_goal(uptime().saturating_sub(saved_at), idle_interval)? {
+            Some(goal) => self.save(goal),
+            None if self.is_in_doubt => self.save_current(),
+            None => Ok(head.clone()),
+        }
+    }
+
+    /// Saves every write that was acknowledged before this call.
+    fn save_current(&mut self) -> Result<Segment, Error> {
+        let goal = self.follower.appender.confirmed_goal()?;
+        self.follower.catch_ups = 0;
+        self.save(goal)
+    }
+
+    fn save(&mut self, goal: Goal) -> Result<Segment, Error> {
+        if self.is_in_doubt {
+            self.find_own_segments()?;
+        }
+        let started = uptime();
+        self.is_in_doubt = true;
+        let head = self.follower.appender.save(self.continuation.clone(), goal)?;
+        self.is_in_doubt = false;
+        self.saved_at = Some(started);
+        self.continuation = Continuation::Unbroken(head.clone());
+        self.follower.own_author = head.header.author;
+        Ok(head)
+    }
+
+    /// Advances past the segments that a failed save has created, for example if only a response was lost.
+    ///
+    /// # Errors
+    /// `OtherWriter` if the next segment is not from this watch.
+    fn find_own_segments(&mut self) -> Result<(), Error> {
+        let appender = &mut self.follower.appender;
+        loop {
+            let next = self.continuation.next();
+            if !appender.archive.has_segment(next.timeline, next.number)? {
+                return Ok(());
+            }
+            match appender.archive.segment(next.timeline, next.number) {
+                Ok(segment) if segment.header.author == Some(self.feed.author) => {
+                    appender.record_saved(&segment, uptime());
+                    self.continuation = Continuation::Unbroken(segment);
+                }
+                Err(error) if !error.is_defect() => return Err(error.into()),
+                _ => return Err(Error::OtherWriter),
+            }
+        }
+    }
+
+    fn saved_index(&self) -> u64 {
+        self.continuation.previous().map_or(0, |previous| previous.header.end.index)
+    }
+}

@@ -1,0 +1,281 @@
+//! Makes full backups from snapshots, in two steps that both run beside the change log:
+//!
+//! 1. Download a snapshot, and record the changes to leases, users and roles that the watch could not see.
+//! 2. Write the snapshot and the later segments as a full backup, and compare it with the change log.
+//!
+//! If the target fails in the second step, the snapshot is kept for the retry.
+
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
+use std::thread::Builder;
+use std::time::{Duration, Instant};
+
+use super::download::Download;
+use super::feed::Feed;
+use super::{Context, Error};
+use crate::backup::{
+    self, Archive, Bounds, DownloadRecord, FullBackup, Replay, Segment, SnapshotBase, records,
+};
+use crate::cluster::backup_writer::{BackupMonitor, SegmentAppender};
+use crate::state::etcd_files::Restore;
+use crate::storage::TableWrite;
+
+/// How often the record of the last download is read while a full backup is due.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// A download that never ends, because the process is killed, is assumed to have had this speed.
+const ASSUMED_BYTES_PER_MILLI: u64 = 50_000;
+/// A snapshot that could not be uploaded is discarded at this age, because its users and roles become outdated.
+const MAX_SNAPSHOT_AGE: Duration = Duration::from_secs(6 * 3600);
+
+pub(super) struct FullBackups {
+    context: &'static Context,
+    monitor: BackupMonitor,
+    stage: Stage,
+    next_check: Instant,
+    /// The number of the download record whose pause was last logged.
+    logged_pause: Option<u64>,
+}
+
+enum Stage {
+    Idle,
+    /// A download or an upload is running. It sends the snapshot if that then remains to be uploaded.
+    Busy(Receiver<Box<Snapshot>>),
+    Downloaded(Box<Snapshot>),
+}
+
+struct Snapshot {
+    base: SnapshotBase,
+    /// The full backup from which the change log should lead to the same state, if there is one.
+    previous: Option<FullBackup>,
+    record: DownloadRecord,
+    downloaded_at: Instant,
+}
+
+impl FullBackups {
+    pub fn new(context: &'static Context, monitor: BackupMonitor) -> Self {
+        Self { context, monitor, stage: Stage::Idle, next_check: Instant::now(), logged_pause: None }
+    }
+
+    /// Collects the result of the running step, and discards a snapshot that cannot become a full backup at `head`.
+    pub fn poll(&mut self, head: &Segment) {
+        if let Stage::Busy(result) = &self.stage {
+            match result.try_recv() {
+                Ok(snapshot) => self.stage = Stage::Downloaded(snapshot),
+                Err(TryRecvError::Disconnected) => self.stage = Stage::Idle,
+                Err(TryRecvError::Empty) => {}
+            }
+        }
+        if let Stage::Downloaded(snapshot) = &self.stage {
+            // The author differs after a reconnect, which may have lost the entry with the snapshot's row changes.
+            let after = &snapshot.base.after.header;
+            let is_unbroken = after.run == head.header.run && after.author == head.header.author;
+            if !is_unbroken || snapshot.downloaded_at.elapsed() >= MAX_SNAPSHOT_AGE {
+                self.discard_snapshot();
+            }
+        }
+    }
+
+    pub fn has_snapshot(&self) -> bool {
+        matches!(self.stage, Stage::Downloaded(_))
+    }
+
+    pub fn discard_snapshot(&mut self) {
+        if self.has_snapshot() {
+            self.stage = Stage::Idle;
+        }
+    }
+
+    /// Returns the record of the last download if a full backup is due and the next download may start now.
+    pub fn may_download(
+        &mut self,
+        appender: &mut SegmentAppender,
+        head: &Segment,
+    ) -> Result<Option<DownloadRecord>, Error> {
+        if !matches!(self.stage, Stage::Idle) || Instant::now() < self.next_check {
+            return Ok(None);
+        }
+        self.next_check = Instant::now() + CHECK_INTERVAL;
+        let last = self.context.archive.last_download()?;
+        appender.maintenance.snapshot_bytes = last.bytes;
+        if !appender.needs_full_backup(head)? {
+            return Ok(None);
+        }
+        let pause = last.remaining_pause(records::now());
+        if pause.is_zero() {
+            return Ok(Some(last));
+        }
+        if self.logged_pause.replace(last.number) != Some(last.number) {
+            // Another process may have written the record, and with it the full backup that seems to be due.
+            appender.maintenance.invalidate_inspection();
+            tracing::info!(
+                seconds = pause.as_secs(),
+                failed_attempts = last.attempts,
+                "delaying the next snapshot download to protect the cluster; to start it now, delete downloads/ in \
+                 the target"
+            );
+        }
+        Ok(None)
+    }
+
+    /// Starts a download. `head` is the segment that this process has just written.
+    pub fn download(&mut self, feed: Arc<Feed>, head: Segment, last: DownloadRecord) -> Result<(), Error> {
+        let (context, monitor) = (self.context, self.monitor.clone());
+        let (sender, result) = sync_channel(1);
+        let work = move || {
+            feed.track_leases();
+            match Snapshot::download(context, &feed, head, last) {
+                Ok((snapshot, corrections)) => {
+                    feed.correct_rows(corrections);
+                    drop(sender.send(Box::new(snapshot)));
+                }
+                Err(error) => {
+                    feed.correct_rows(Vec::new());
+                    monitor.report_failure("cannot download a snapshot for a full backup", &error);
+                }
+            }
+        };
+        Builder::new().name("backup-download".to_owned()).spawn(work).map_err(Error::System)?;
+        self.stage = Stage::Busy(result);
+        Ok(())
+    }
+
+    /// Starts writing the downloaded snapshot as a full backup. This process must have written `head` after the
+    /// download.
+    pub fn upload(&mut self, appender: &mut SegmentAppender, head: &Segment) -> Result<(), Error> {
+        let (context, monitor) = (self.context, self.monitor.clone());
+        let (sender, result) = sync_channel(1);
+        let Stage::Downloaded(snapshot) = std::mem::replace(&mut self.stage, Stage::Busy(result)) else {
+            unreachable!("the caller has checked that there is a snapshot")
+        };
+        let write = move |archive: &Archive, head: &Segment| {
+            let written = snapshot.base.write(archive, head);
+            match &written {
+                Ok(full_backup) => {
+                    if let Err(error) = snapshot.finish(context, full_backup) {
+                        monitor.report_failure("cannot check the new full backup", &error);
+                    }
+                }
+                Err(error)
+                    if error.is_unreadable()
+                        || matches!(error, backup::Error::Io { .. } | backup::Error::S3(_)) =>
+                {
+                    drop(sender.send(snapshot));
+                }
+                // The snapshot or a later segment is damaged, so a retry needs a new snapshot.
+                Err(_) => {}
+            }
+            written
+        };
+        appender.maintenance.write_full_backup(head, Box::new(write)).map_err(Error::System)
+    }
+}
+
+impl Snapshot {
+    /// Downloads a snapshot that is at least as new as `head`, and waits until `feed` has reached its revision. Also
+    /// returns the row changes that make the change log agree with the snapshot.
+    fn download(
+        context: &Context,
+        feed: &Feed,
+        head: Segment,
+        last: DownloadRecord,
+    ) -> Result<(Self, Vec<TableWrite>), Error> {
+        let Context { archive, runtime, .. } = context;
+        // Fail early if the download cannot start, because reading the previous full backup may take minutes.
+        let bytes = runtime.block_on(Download::prepare(&feed.connection))?.bytes;
+        let mut record = DownloadRecord {
+            time: records::now(),
+            duration_millis: last.duration_millis.max(bytes / ASSUMED_BYTES_PER_MILLI),
+            bytes,
+            attempts: last.attempts.saturating_add(1),
+            ..last
+        };
+        archive.record_download(&mut record)?;
+        let replayed = archive
+            .full_backup_before(&head)?
+            .map_or(Ok(None), |previous| replay(archive, &previous, head.number))?;
+        let (logged_rows, previous) =
+            replayed.map(|replay| (replay.rows().collect(), replay.full_backup)).unzip();
+        let file = Self::fetch(context, feed, &mut record)?;
+        if file.revision().0 < head.header.end.revision {
+            return Err(Error::StaleSnapshot);
+        }
+        runtime.block_on(feed.catch_up())?;
+        let base = SnapshotBase { file, after: head };
+        let corrections = logged_rows.map(|rows| base.row_corrections(rows)).unwrap_or_default();
+        Ok((Self { base, previous, record, downloaded_at: Instant::now() }, corrections))
+    }
+
+    /// Runs the download itself, and updates `record` before and after it.
+    fn fetch(context: &Context, feed: &Feed, record: &mut DownloadRecord) -> Result<Restore, Error> {
+        let Context { archive, runtime, health, flags, .. } = context;
+        runtime.block_on(feed.catch_up())?;
+        let download = runtime.block_on(Download::prepare(&feed.connection))?;
+        record.time = records::now();
+        archive.record_download(record)?;
+        health.downloads.inc();
+        tracing::info!(endpoint = feed.connection.endpoint, bytes = download.bytes, "downloading a snapshot");
+        let started = Instant::now();
+        let file = runtime.block_on(download.run(feed, flags.snapshot_timeout));
+        let took = started.elapsed();
+        record.time = records::now();
+        record.duration_millis = took.as_millis() as u64;
+        // The estimate in the earlier record still delays the next download, so this failure need not waste the file.
+        if let Err(error) = archive.record_download(record) {
+            tracing::warn!(%error, "cannot record the end of the snapshot download");
+        }
+        let file = Restore::from_open_file(file?, "the snapshot".to_owned()).map_err(backup::Error::from)?;
+        tracing::info!(revision = file.revision().0, ?took, "downloaded a snapshot");
+        Ok(file)
+    }
+
+    /// Completes the work after this snapshot was written as `full_backup`.
+    fn finish(self, context: &Context, full_backup: &FullBackup) -> Result<(), backup::Error> {
+        let Self { base: SnapshotBase { file, after }, previous, record, .. } = self;
+        drop(file);
+        let archive = &context.archive;
+        if let Err(error) = archive.record_download(&mut DownloadRecord { attempts: 0, ..record }) {
+            tracing::warn!(%error, "cannot record that the snapshot was saved");
+        }
+        // A request that arrived during the download may be for users or roles that the snapshot lacks, so renew it.
+        if archive
+            .full_backup_requests(after.timeline)?
+            .iter()
+            .any(|segment| (after.number..full_backup.number).contains(segment))
+        {
+            archive.request_full_backup(after.timeline, full_backup.number)?;
+        }
+        let revision = full_backup.header.end.revision;
+        let Some(previous) = previous else {
+            tracing::info!(timeline = full_backup.timeline, revision, "the first restore point exists");
+            return Ok(());
+        };
+        let mut replayed = archive.replay(&previous, full_backup.number, Bounds::NONE, &|| ())?;
+        replayed.broken_by.take().map_or(Ok(()), Err)?;
+        let is_equal = archive.hash_of(&replayed)? == archive.recorded_hash(full_backup)?;
+        context.health.mismatch.set((!is_equal).into());
+        if is_equal {
+            tracing::info!(revision, "the change log matches the full backup");
+        } else {
+            tracing::error!(
+                after_revision = previous.header.end.revision,
+                before_revision = revision,
+                "the change log differs from the cluster's snapshot, so the restore points between these revisions \
+                 may be wrong; compare the members with etcdctl endpoint hashkv"
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Replays the change log from `full_backup` to the segment `last`. Returns `None` if an object is defective, which is
+/// one of the reasons for writing a new full backup.
+fn replay(archive: &Archive, full_backup: &FullBackup, last: u64) -> Result<Option<Replay>, backup::Error> {
+    match archive.replay(full_backup, last, Bounds::NONE, &|| ()) {
+        Ok(Replay { broken_by: Some(error), .. }) | Err(error) => {
+            let error = error.into_defect()?;
+            tracing::warn!(%error, "the next full backup cannot be compared with the change log");
+            Ok(None)
+        }
+        Ok(replay) => Ok(Some(replay)),
+    }
+}

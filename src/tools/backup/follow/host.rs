@@ -1,0 +1,67 @@
+//! Connects the backup writer, which was designed for members, to the current watch of `decklog backup follow`.
+
+use std::io;
+use std::sync::{Arc, Weak};
+use std::thread::Builder;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+
+use super::feed::Feed;
+use crate::backup::{SegmentAuthor, records};
+use crate::base::ids::Term;
+use crate::cluster::backup_writer::{BackupHost, BackupState, Error, uptime};
+
+pub(super) struct ClientHost {
+    runtime: Handle,
+    /// Replaced for each new connection. The lock is held only to read or replace the reference.
+    feed: Mutex<Weak<Feed>>,
+}
+
+impl ClientHost {
+    pub fn new(runtime: Handle) -> Self {
+        Self { runtime, feed: Mutex::default() }
+    }
+
+    pub fn attach(&self, feed: &Arc<Feed>) {
+        *self.feed.lock() = Arc::downgrade(feed);
+    }
+}
+
+impl BackupHost for ClientHost {
+    fn time_of_day(&self) -> i64 {
+        records::now()
+    }
+
+    fn uptime(&self) -> Duration {
+        uptime()
+    }
+
+    fn leader_term(&self) -> Option<Term> {
+        None
+    }
+
+    fn catch_up(&self) -> Result<u64, Error> {
+        let feed = self.feed.lock().upgrade().ok_or(Error::WatchEnded)?;
+        // The feed makes the same read every second. If the failure lasts, the feed ends and reports it.
+        self.runtime.block_on(feed.catch_up()).map(|_| feed.index()).or(Err(Error::WatchEnded))
+    }
+
+    fn author(&self) -> Option<SegmentAuthor> {
+        self.feed.lock().upgrade().map(|feed| feed.author)
+    }
+
+    /// Without a data directory, the timeline and key ID last only as long as the process.
+    fn read_backup_state(&self) -> Option<BackupState> {
+        None
+    }
+
+    fn write_backup_state(&self, _state: &BackupState) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn spawn(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
+        Builder::new().name("backup-base".to_owned()).spawn(work).map(drop)
+    }
+}
