@@ -76,7 +76,7 @@ pub(super) enum SourceError {
     /// The text lists each endpoint with its failure.
     #[error("{0}")]
     NoEndpoint(String),
-    #[error("cannot connect: {0}; check --endpoints and the TLS flags")]
+    #[error("cannot connect: {0}; check --endpoints, --cacert and --cert")]
     Unreachable(io::Error),
     #[error("{0}; use --user with its password, or --cert, of a user that has the root role")]
     Denied(String),

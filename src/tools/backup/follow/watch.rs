@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use prost::Message;
+use tokio::sync::oneshot;
 use tonic::Streaming;
 
 use super::connection::{Connection, within};
@@ -28,6 +29,9 @@ pub(super) struct KeyWatch {
     connection: Arc<Connection>,
     responses: Streaming<Bytes>,
     received: VecDeque<WatchedRevision>,
+    /// Ends the stream of requests when dropped. An open request stream would keep the watch and its connection alive
+    /// in the server, although nobody reads the responses.
+    _close: oneshot::Sender<()>,
 }
 
 /// All changes of one revision, in their order within the transaction.
@@ -55,10 +59,12 @@ impl KeyWatch {
             ..Default::default()
         };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let requests = stream::iter([request.encode_to_vec().into()]).chain(stream::pending());
+        let (_close, closed) = oneshot::channel();
+        let requests =
+            stream::iter([request.encode_to_vec().into()]).chain(stream::pending()).take_until(closed);
         let responses =
             within(connection.timeout, connection.stream(WatchRequest::PATH, requests, None)).await?;
-        Ok(Self { connection: connection.clone(), responses, received: VecDeque::new() })
+        Ok(Self { connection: connection.clone(), responses, received: VecDeque::new(), _close })
     }
 
     /// Returns how long a watch may stay silent although the member has newer revisions. That is longer than the
