@@ -113,6 +113,7 @@ impl YieldCounter {
         Self { done: Cell::new(0), yields }
     }
 
+    #[inline]
     pub fn step(&self) {
         let done = self.done.get() + 1;
         self.done.set(done);

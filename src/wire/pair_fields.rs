@@ -154,6 +154,7 @@ pub(super) fn put_pair_prefix(pair_bytes: usize, out: &mut impl BufMut) {
 }
 
 /// Returns the encoded size of a key-value pair in a range response, including its field number and length.
+#[inline]
 pub fn field_len(pair_bytes: usize) -> usize {
     key_len(KVS) + encoded_len_varint(pair_bytes as u64) + pair_bytes
 }

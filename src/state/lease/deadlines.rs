@@ -22,6 +22,7 @@ impl Deadlines {
     }
 
     /// Sets the deadline of every lease that was added since the last call, counting from `now`.
+    #[inline]
     pub fn start(&mut self, leases: &HashMap<LeaseId, Lease>, now: Instant) {
         for id in std::mem::take(&mut self.unstarted).into_keys() {
             if let Some(lease) = leases.get(&id) {
@@ -30,6 +31,7 @@ impl Deadlines {
         }
     }
 
+    #[inline]
     pub fn set(&mut self, id: LeaseId, deadline: Instant) {
         if let Some(before) = self.by_lease.insert(id, deadline) {
             self.by_deadline.remove(&(before, id));
@@ -46,6 +48,7 @@ impl Deadlines {
         shrink_if_sparse(&mut self.unstarted);
     }
 
+    #[inline]
     pub fn get(&self, id: LeaseId) -> Option<Instant> {
         self.by_lease.get(&id).copied()
     }

@@ -37,6 +37,7 @@ impl PairLocation {
 pub struct NumberedLocation(u128);
 
 impl NumberedLocation {
+    #[inline]
     pub fn new(location: &PairLocation, number: usize) -> Self {
         let number = u32::try_from(number).expect("an index has fewer than 2^32 keys");
         Self(
@@ -212,6 +213,7 @@ pub enum Compacted {
 }
 
 impl<'a> History<'a> {
+    #[inline]
     pub fn new(newest: Version, key: KeyNumber, older: &'a OlderVersions) -> Self {
         Self { newest, key, older }
     }

@@ -140,6 +140,7 @@ impl<'a> Entry<'a> {
         self.leaf.keys.get(self.slot)
     }
 
+    #[inline]
     pub fn history(&self) -> History<'a> {
         self.leaf.history(self.slot)
     }

@@ -82,6 +82,7 @@ impl SlotSet {
 }
 
 impl Leaf {
+    #[inline]
     pub fn history(&self, slot: usize) -> History<'_> {
         History::new(self.newest[slot], self.numbers.0[slot], &self.older)
     }
