@@ -1,0 +1,1 @@
+"""The benchmark of `decklog backup follow`. Run it with benches/follow.sh."""
