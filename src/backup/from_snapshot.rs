@@ -22,7 +22,7 @@ use crate::wire::KeyValue;
 pub(crate) struct SnapshotBase {
     pub file: Restore,
     /// A segment that ends at or before the snapshot's revision.
-    pub after: Segment,
+    pub earlier: Segment,
 }
 
 /// What a full backup must contain, without the values of its keys.
@@ -63,7 +63,7 @@ impl SnapshotBase {
     /// # Errors
     /// A defect if the change log does not lead from the snapshot to `head`; errors of the file and of the target.
     pub fn write(&self, archive: &Archive, head: &Segment) -> Result<FullBackup, Error> {
-        if !(self.after.header.end.revision..=head.header.end.revision).contains(&self.file.revision().0) {
+        if !(self.earlier.header.end.revision..=head.header.end.revision).contains(&self.file.revision().0) {
             return Err(ObjectDefect::OutOfChain.at(&head.name()));
         }
         let Contents { rows, puts } = self.contents(archive, head)?;
@@ -136,8 +136,8 @@ impl SnapshotBase {
     ) -> Result<(), Error> {
         self.rows().try_for_each(|row| on_effect(Effect::Row(row)))?;
         self.file.visit_changes(&mut |change| on_effect(Effect::Change(change)))?;
-        let mut previous = self.after.digest.clone();
-        for read in archive.read_segments(head.timeline, self.after.number + 1..=head.number) {
+        let mut previous = self.earlier.digest.clone();
+        for read in archive.read_segments(head.timeline, self.earlier.number + 1..=head.number) {
             let (segment, entries) = read?;
             if segment.header.previous != Some(previous) || segment.starts_run() {
                 return Err(ObjectDefect::OutOfChain.at(&segment.name()));

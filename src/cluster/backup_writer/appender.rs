@@ -1,6 +1,5 @@
 //! Turns buffered entries into change log segments. Its owner decides whether this process writes at all, and where in
-//! the backup: `SegmentWriter` does that for a member, and `decklog backup follow` for a client. The comments say
-//! "member" for both.
+//! the backup: `SegmentWriter` does that for a member, and `decklog backup follow` for a client.
 
 mod header;
 
@@ -52,7 +51,7 @@ pub(crate) struct SegmentAppender {
     retention: Duration,
     segment_bytes: usize,
     last_rejection: Option<Rejection>,
-    /// Whether this member has tried to write the backup state file since startup. The file is written once even if
+    /// Whether this writer has tried to write the backup state file since startup. The file is written once even if
     /// unchanged, because a file from an earlier release lacks the fingerprint that detects copies.
     has_tried_to_persist: bool,
     known_head: KnownHead,
@@ -65,12 +64,12 @@ struct Rejection {
     since: Duration,
 }
 
-/// The newest segment that this member knows of, and since when. The uptime elapsed since then advances the clock on
+/// The newest segment that this writer knows of, and since when. The uptime elapsed since then advances the clock on
 /// which the backup's retention period is measured.
 #[derive(Default)]
 struct KnownHead {
     digest: String,
-    /// The uptime at which this member learned of the segment, or started to write it.
+    /// The uptime at which this writer learned of the segment, or started to write it.
     since: Duration,
 }
 
@@ -127,7 +126,7 @@ impl SegmentAppender {
         Ok(self.maintenance.needs_full_backup(head, self.running_time(head))?)
     }
 
-    /// Fails if the target directory no longer contains this member's backup, because its volume is probably not
+    /// Fails if the target directory no longer contains this writer's backup, because its volume is probably not
     /// mounted. Objects written there would fill the wrong disk, and be hidden by the next mount.
     pub fn check_mounted(&self) -> Result<(), Error> {
         match &self.backup_state {
@@ -138,7 +137,7 @@ impl SegmentAppender {
         }
     }
 
-    /// Fails if this member has no encryption key although it has seen the backup use one. Only the persisted backup
+    /// Fails if this writer has no encryption key although it has seen the backup use one. Only the persisted backup
     /// state can show this, because the target may have been emptied, or a member running an earlier release may have
     /// written the newest segments unencrypted.
     pub fn check_key(&self) -> Result<(), Error> {
@@ -190,7 +189,7 @@ impl SegmentAppender {
             let previous = continuation.previous();
             let next = continuation.next();
             let SegmentId { timeline, number } = next;
-            // Check that the preceding segment still exists. The target may have been emptied, or this member may have
+            // Check that the preceding segment still exists. The target may have been emptied, or this writer may have
             // been suspended for so long that the segment was pruned.
             if previous.is_some() && !self.archive.has_segment(timeline, number - 1)? {
                 return self.check_mounted().and(Err(Error::HeadLost(timeline)));
@@ -222,7 +221,7 @@ impl SegmentAppender {
         }
     }
 
-    /// Records that the target has accepted this member's `segment`, whose upload began at the uptime `started`.
+    /// Records that the target has accepted this writer's `segment`, whose upload began at the uptime `started`.
     pub fn record_saved(&mut self, segment: &Segment, started: Duration) {
         let earlier_timeline = self.backup_state.as_ref().map(|backup_state| backup_state.timeline);
         self.monitor.segment_saved(segment, earlier_timeline);
@@ -244,7 +243,7 @@ impl SegmentAppender {
     }
 
     /// Returns the current time on the clock that measures the backup's retention period: the time recorded in
-    /// `newest`, plus the uptime since this member learned of that segment. `newest` must be the segment that was last
+    /// `newest`, plus the uptime since this writer learned of that segment. `newest` must be the segment that was last
     /// passed to `record_head`.
     fn running_time(&self, newest: &Segment) -> i64 {
         let elapsed = self.uptime().saturating_sub(self.known_head.since);

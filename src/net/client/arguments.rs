@@ -36,7 +36,7 @@ pub(crate) struct ConnectionArguments {
     /// Maximum response size. 0 means 2 GiB.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_MAX_RECV_BYTES"), value_name = "BYTES", default_value_t = 0)]
     #[arg(help_heading = TlsArguments::HELP_HEADING)]
-    max_recv_bytes: i64,
+    pub(crate) max_recv_bytes: i64,
 }
 
 impl ConnectionArguments {

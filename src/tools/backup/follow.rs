@@ -54,8 +54,9 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Args)]
 #[command(mut_arg("command_timeout", |flag| flag.help("Time without a response before the next endpoint is tried. Default: 3s")))]
+#[command(mut_arg("max_recv_bytes", |flag| flag.help("Maximum response size. A larger one leaves a gap. 0 means 48 MiB")))]
 pub(super) struct Flags {
-    /// Backup directory or s3://BUCKET/PREFIX.
+    /// Existing backup directory, or s3://BUCKET/PREFIX.
     #[arg(long, env = TlsArguments::variable("ETCD_BACKUP_TO"), value_name = "URL")]
     to: String,
     /// How long each restore point is kept.
@@ -153,6 +154,11 @@ fn check_flags(flags: Flags, health: Arc<Health>) -> Result<Context, Error> {
         return Err(invalid(format!(
             "it contains {syntax}, and is not processed by a shell; give the plain path"
         )));
+    }
+    // A member remembers that it has used a directory. This command cannot, so creating the directory could hide an
+    // unmounted volume behind a healthy backup on the local disk.
+    if matches!(&location, BackupLocation::Directory(path) if matches!(path.try_exists(), Ok(false))) {
+        return Err(invalid("the directory does not exist; create it, or mount its volume".to_owned()));
     }
     if flags.snapshot_timeout.is_zero() {
         return Err(Error::ZeroTimeout("--snapshot-timeout"));

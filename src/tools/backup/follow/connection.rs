@@ -27,6 +27,9 @@ use crate::wire::RawCodec;
 use crate::wire::etcdserverpb::{HashKvRequest, RangeRequest, ResponseHeader};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
+/// etcd sends a backlog in responses of 1,000 revisions, whatever their size. Without a limit, this process could run
+/// out of memory, and would request the same backlog again after each restart.
+const DEFAULT_MAX_RESPONSE_BYTES: i64 = 48 << 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Connects to the endpoints in rotation.
@@ -63,9 +66,12 @@ pub(super) struct Barrier {
 
 impl Connector {
     /// Prompts for the password, if one is needed. Does not connect.
-    pub fn new(arguments: ConnectionArguments) -> Result<Self, Error> {
+    pub fn new(mut arguments: ConnectionArguments) -> Result<Self, Error> {
         if arguments.access.command_timeout == Some(Duration::ZERO) {
             return Err(Error::ZeroTimeout("--command-timeout"));
+        }
+        if arguments.max_recv_bytes <= 0 {
+            arguments.max_recv_bytes = DEFAULT_MAX_RESPONSE_BYTES;
         }
         let mut prompted_password = String::new();
         let prompt =

@@ -95,6 +95,8 @@ pub(super) enum SourceError {
     WatchEnded,
     #[error("the server sent revision {found} after revision {last}")]
     OutOfOrder { last: i64, found: i64 },
+    #[error("a response is too large; to save such writes, raise --max-recv-bytes and the memory limit")]
+    TooLarge,
     #[error("the watch is {0} revisions behind")]
     Backlog(i64),
     #[error("the server sent an invalid response: {0}")]
@@ -139,6 +141,9 @@ impl From<Status> for SourceError {
         ];
         if refusals.iter().any(|text| status.message().contains(text)) {
             return Self::Denied(status.message().to_owned());
+        }
+        if status.message().contains("decoded message length too large") {
+            return Self::TooLarge;
         }
         Self::Client(status.into())
     }

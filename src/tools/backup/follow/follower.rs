@@ -9,6 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::connection::{Connection, Connector};
+use super::error::SourceError;
 use super::full_backup::FullBackups;
 use super::head::{Head, Listing};
 use super::host::ClientHost;
@@ -64,10 +65,13 @@ pub(super) fn run(context: &'static Context, mut connector: Connector) -> Result
     let mut connected = Ok(connection);
     loop {
         let Err(error) = connected.and_then(|connection| follower.follow(&connection));
+        if matches!(error, Error::Source(SourceError::TooLarge)) {
+            follower.catch_ups = MAX_CATCH_UPS;
+        }
         let monitor = &follower.appender.monitor;
         match error {
             _ if context.check_running().is_err() => return Ok(()),
-            Error::OtherWriter => {}
+            Error::OtherWriter => follower.resign(),
             Error::Source(_) => monitor.report_failure("cannot follow the cluster; reconnecting", &error),
             _ if follower.is_starting => return Err(error),
             _ => monitor.report_failure("cannot write the backup; retrying", &error),
@@ -170,6 +174,10 @@ impl Follower {
                         watch: *watch,
                     });
                 }
+                // A starting process has not waited for the head's writer, which may still have the missing revisions.
+                Verdict::Gap(_) if self.is_starting && head.is_advancing(&self.context.archive)? => {
+                    return Err(Error::OtherWriter);
+                }
                 Verdict::Gap(reason) => {
                     tracing::warn!(
                         reason,
@@ -181,11 +189,10 @@ impl Follower {
                 Verdict::Different => tracing::warn!(
                     timeline = head.segment.timeline,
                     last_saved_revision = start.revision,
-                    "the cluster's history differs from the backup, so it was restored, reverted or emptied"
+                    "the cluster's history differs from the backup, so it was restored, reverted, emptied or cloned"
                 ),
             }
         }
-        self.appender.check_key()?;
         let revision = runtime.block_on(connection.barrier())?.revision;
         let watch = runtime.block_on(KeyWatch::open(connection, revision.saturating_add(1)))?;
         let index = continuation.previous().map_or(0, |previous| previous.header.end.index) + 1;
@@ -201,17 +208,25 @@ impl Follower {
         let saved = SavedHistory::read(archive, &head.segment)?;
         let current = runtime.block_on(connection.barrier())?.revision;
         self.catch_ups = self.catch_ups.saturating_add(1);
-        Ok(if current < head.segment.header.end.revision {
+        Ok(if runtime.block_on(head.conflicts_with(connection, current))? {
             Verdict::Different
         } else if head.is_damaged {
             Verdict::Gap("the newest segment is damaged")
         } else if head.segment.key.is_none() && archive.key_id().is_some() {
             Verdict::Gap("encryption starts with a new full backup")
         } else if self.catch_ups > MAX_CATCH_UPS {
-            Verdict::Gap("the watch has repeatedly failed to catch up")
+            Verdict::Gap("the watch cannot catch up")
         } else {
             runtime.block_on(saved.compare(connection, current))?
         })
+    }
+
+    /// Makes the next connection wait for the process that has continued the backup.
+    fn resign(&mut self) {
+        self.own_author = None;
+        self.catch_ups = 0;
+        self.appender.maintenance.resign();
+        self.report_progress();
     }
 
     /// Notes that both the source and the target work, which ends the startup.
@@ -220,7 +235,8 @@ impl Follower {
         if std::mem::take(&mut self.is_starting) {
             let Context { flags, location, archive, .. } = self.context;
             let key = archive.key_id().unwrap_or("none");
-            tracing::info!(to = %location, keep = ?flags.backup_keep, key, "started the continuous backup");
+            let keep = humantime::format_duration(flags.backup_keep);
+            tracing::info!(to = %location, %keep, key, "started the continuous backup");
             process::notify_ready(std::env::var("NOTIFY_SOCKET").ok().as_deref());
         }
     }

@@ -67,8 +67,8 @@ impl FullBackups {
         }
         if let Stage::Downloaded(snapshot) = &self.stage {
             // The author differs after a reconnect, which may have lost the entry with the snapshot's row changes.
-            let after = &snapshot.base.after.header;
-            let is_unbroken = after.run == head.header.run && after.author == head.header.author;
+            let earlier = &snapshot.base.earlier.header;
+            let is_unbroken = earlier.run == head.header.run && earlier.author == head.header.author;
             if !is_unbroken || snapshot.downloaded_at.elapsed() >= MAX_SNAPSHOT_AGE {
                 self.discard_snapshot();
             }
@@ -110,8 +110,9 @@ impl FullBackups {
             tracing::info!(
                 seconds = pause.as_secs(),
                 failed_attempts = last.attempts,
-                "delaying the next snapshot download to protect the cluster; to start it now, delete downloads/ in \
-                 the target"
+                hint = (last.attempts > 1)
+                    .then_some("once the cause is fixed, delete downloads/ in the target to retry"),
+                "delaying the next snapshot download to protect the cluster"
             );
         }
         Ok(None)
@@ -200,7 +201,7 @@ impl Snapshot {
             return Err(Error::StaleSnapshot);
         }
         runtime.block_on(feed.catch_up())?;
-        let base = SnapshotBase { file, after: head };
+        let base = SnapshotBase { file, earlier: head };
         let corrections = logged_rows.map(|rows| base.row_corrections(rows)).unwrap_or_default();
         Ok((Self { base, previous, record, downloaded_at: Instant::now() }, corrections))
     }
@@ -218,7 +219,8 @@ impl Snapshot {
         let file = runtime.block_on(download.run(feed, flags.snapshot_timeout));
         let took = started.elapsed();
         record.time = records::now();
-        record.duration_millis = took.as_millis() as u64;
+        // If this process was frozen, the server has still ended the download at its deadline.
+        record.duration_millis = took.min(flags.snapshot_timeout).as_millis() as u64;
         // The estimate in the earlier record still delays the next download, so this failure need not waste the file.
         if let Err(error) = archive.record_download(record) {
             tracing::warn!(%error, "cannot record the end of the snapshot download");
@@ -230,23 +232,29 @@ impl Snapshot {
 
     /// Completes the work after this snapshot was written as `full_backup`.
     fn finish(self, context: &Context, full_backup: &FullBackup) -> Result<(), backup::Error> {
-        let Self { base: SnapshotBase { file, after }, previous, record, .. } = self;
+        let Self { base: SnapshotBase { file, earlier }, previous, record, .. } = self;
         drop(file);
+        context.health.set_full_backup(full_backup);
         let archive = &context.archive;
         if let Err(error) = archive.record_download(&mut DownloadRecord { attempts: 0, ..record }) {
             tracing::warn!(%error, "cannot record that the snapshot was saved");
         }
         // A request that arrived during the download may be for users or roles that the snapshot lacks, so renew it.
         if archive
-            .full_backup_requests(after.timeline)?
+            .full_backup_requests(earlier.timeline)?
             .iter()
-            .any(|segment| (after.number..full_backup.number).contains(segment))
+            .any(|segment| (earlier.number..full_backup.number).contains(segment))
         {
-            archive.request_full_backup(after.timeline, full_backup.number)?;
+            archive.request_full_backup(earlier.timeline, full_backup.number)?;
         }
         let revision = full_backup.header.end.revision;
         let Some(previous) = previous else {
-            tracing::info!(timeline = full_backup.timeline, revision, "the first restore point exists");
+            tracing::info!(
+                timeline = full_backup.timeline,
+                revision,
+                after_gap = full_backup.header.run > 1,
+                "the first restore point exists"
+            );
             return Ok(());
         };
         let mut replayed = archive.replay(&previous, full_backup.number, Bounds::NONE, &|| ())?;

@@ -4,10 +4,18 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use prost::Message;
+use tonic::Code;
+
 use super::connection::Connection;
+use super::error::SourceError;
 use super::feed::FOLLOWER_MEMBER;
 use super::{Context, Error};
-use crate::backup::{self, Archive, ObjectDefect, Segment};
+use crate::backup::records::{self, Effect};
+use crate::backup::{self, Archive, FetchedSegment, ObjectDefect, Segment};
+use crate::net::client;
+use crate::wire::KeyValue;
+use crate::wire::etcdserverpb::RangeRequest;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Another backup follower counts as stopped once it has had work for this long without saving a segment.
@@ -31,6 +39,8 @@ pub(super) struct Head {
     pub segment: Segment,
     /// Whether the timeline's newest segment is damaged, so that it can be continued only after a gap.
     pub is_damaged: bool,
+    /// The last put in the newest segment that has entries, if there is one and it can be read.
+    last_put: Option<KeyValue>,
 }
 
 impl Listing {
@@ -75,6 +85,41 @@ impl Head {
         self.segment.header.author.is_some_and(|author| author.member == FOLLOWER_MEMBER)
     }
 
+    /// Checks whether the cluster provably has another history than this timeline, as a restored or cloned etcd with the
+    /// same cluster ID has. `current` must come from a linearizable read that started after the head was read.
+    pub async fn conflicts_with(&self, connection: &Connection, current: i64) -> Result<bool, SourceError> {
+        if current < self.segment.header.end.revision {
+            return Ok(true);
+        }
+        let Some(put) = &self.last_put else { return Ok(false) };
+        let request = RangeRequest {
+            key: put.key.clone(),
+            revision: put.mod_revision,
+            serializable: true,
+            ..RangeRequest::default()
+        };
+        match connection.call(request).await {
+            Ok(response) => Ok(response.kvs != [put.into()]),
+            // The revision is compacted, which proves nothing.
+            Err(SourceError::Client(client::Error::Refused(status))) if status.code() == Code::OutOfRange => {
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Waits for as long as a busy writer needs for its next segment, and returns whether one has appeared.
+    pub fn is_advancing(&self, archive: &Archive) -> Result<bool, backup::Error> {
+        let started = Instant::now();
+        while !archive.has_segment(self.segment.timeline, self.segment.number + 1)? {
+            if started.elapsed() >= FOLLOWER_STALL {
+                return Ok(false);
+            }
+            thread::park_timeout(POLL_INTERVAL);
+        }
+        Ok(true)
+    }
+
     /// Follows the segments that another process writes, and reports their freshness as this process's health. Returns
     /// the newest segment once that process has stopped, or has turned out to back up another history.
     pub fn wait_until_abandoned(
@@ -89,11 +134,12 @@ impl Head {
         loop {
             context.check_running()?;
             let head = &self.segment;
-            // The read starts after the segment was written, so the same history cannot have a lower revision.
             let barrier = runtime.block_on(connection.barrier())?;
-            if barrier.revision < head.header.end.revision {
+            if runtime.block_on(self.conflicts_with(connection, barrier.revision))? {
                 return Ok(self.segment);
             }
+            // The value may be large, so compare it only once.
+            self.last_put = None;
             if run_with_full_backup != Some(head.header.run) {
                 run_with_full_backup = archive.full_backup_before(head)?.map(|found| found.header.run);
             }
@@ -125,12 +171,12 @@ impl Head {
 
     fn read(archive: &Archive, timeline: u64, newest: u64) -> Result<Option<Self>, backup::Error> {
         for number in (newest.saturating_sub(MAX_DAMAGED)..=newest).rev() {
-            match archive.segment(timeline, number) {
-                Ok(segment) => {
-                    return Ok(Some(Self {
-                        segment: Segment { number: newest, ..segment },
-                        is_damaged: number < newest,
-                    }));
+            match archive.fetch_segment(timeline, number) {
+                Ok(fetched) => {
+                    let segment = Segment { number: newest, ..fetched.segment.clone() };
+                    let last_put =
+                        last_put(archive, fetched).or_else(|error| error.into_defect().map(|_| None))?;
+                    return Ok(Some(Self { segment, is_damaged: number < newest, last_put }));
                 }
                 Err(
                     error @ backup::Error::Unusable {
@@ -145,4 +191,19 @@ impl Head {
         }
         Ok(None)
     }
+}
+
+/// Returns the last put in a segment or, if that segment is empty, in the last one with entries since the latest gap.
+fn last_put(archive: &Archive, mut fetched: FetchedSegment) -> Result<Option<KeyValue>, backup::Error> {
+    let Segment { timeline, header, .. } = &fetched.segment;
+    if let Some(number) = header.entries_in.filter(|number| *number >= header.run) {
+        fetched = archive.fetch_segment(*timeline, number)?;
+    }
+    let entries = archive.unpack(fetched)?.1.into_iter().rev();
+    let mut effects = entries
+        .flat_map(|(_, mut effects)| std::iter::from_fn(move || records::take_effect(&mut effects).ok()));
+    Ok(effects.find_map(|effect| match effect {
+        Effect::Change(change) if !change.tombstone => KeyValue::decode(&*change.pair).ok(),
+        _ => None,
+    }))
 }

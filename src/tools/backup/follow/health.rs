@@ -19,7 +19,7 @@ use prometheus::{IntCounter, IntGauge, TextEncoder};
 use tokio::time::sleep;
 
 use super::connection::Barrier;
-use crate::backup::records;
+use crate::backup::{FullBackup, records};
 use crate::cluster::backup_writer::uptime;
 use crate::telemetry::metrics::{self, Metrics};
 use crate::tools::listener::Listener;
@@ -37,6 +37,7 @@ pub(super) struct Health {
     pub writing: IntGauge,
     pub mismatch: IntGauge,
     pub downloads: IntCounter,
+    last_full_backup: IntGauge,
     /// Shared by the watch, the writer and the HTTP handlers. The lock is never held during I/O.
     state: Mutex<State>,
 }
@@ -65,6 +66,10 @@ impl Health {
             ),
             downloads: IntCounter::new("decklog_backup_downloads_total", "Snapshot downloads started")
                 .expect(VALID),
+            last_full_backup: gauge(
+                "decklog_backup_last_full_timestamp_seconds",
+                "Time of the latest full backup",
+            ),
             state: Mutex::default(),
         }
     }
@@ -84,6 +89,10 @@ impl Health {
         state.restorable = revision;
         state.current_at = revision.and(state.current_at);
         self.advance(state);
+    }
+
+    pub fn set_full_backup(&self, full_backup: &FullBackup) {
+        self.last_full_backup.set(full_backup.header.end.time / 1_000_000);
     }
 
     /// Forgets all revisions after a reconnect. If the cluster was restored, its lower revisions would look saved.
@@ -160,7 +169,8 @@ impl Health {
 
     fn metrics_text(&self) -> String {
         let shared = &self.writer_metrics;
-        let exported: [&dyn Collector; 7] = [
+        let exported: [&dyn Collector; 8] = [
+            &self.last_full_backup,
             &self.downloads,
             &self.mismatch,
             &self.writing,

@@ -38,8 +38,10 @@ impl Follower {
         let context = self.context;
         let full_backup =
             continuation.head().map_or(Ok(None), |head| context.archive.full_backup_before(head))?;
-        // A full backup that is listed may be one that this process has already found to be damaged.
-        if full_backup.is_none() {
+        // The listing can only show that a full backup is missing. This process may know that a listed one is damaged.
+        if let Some(full_backup) = &full_backup {
+            context.health.set_full_backup(full_backup);
+        } else {
             self.appender.monitor.set_has_full_backup(false);
             context.health.set_restorable(None);
         }
@@ -90,11 +92,7 @@ impl Session<'_> {
         match error {
             // The next save finds out who has created the segment, and the watch reports its own failures.
             Error::Target(backup::Error::Exists(_)) | Error::Source(SourceError::WatchEnded) => {}
-            Error::OtherWriter => {
-                appender.maintenance.resign();
-                self.follower.report_progress();
-                return Err(error);
-            }
+            Error::OtherWriter => return Err(error),
             Error::Writer(backup_writer::Error::HeadLost(_) | backup_writer::Error::BackupMissing) => {
                 self.follower.context.health.set_restorable(None);
                 return Err(error);
@@ -102,7 +100,9 @@ impl Session<'_> {
             _ if self.follower.is_starting => return Err(error),
             _ => {
                 appender.monitor.report_failure("cannot write the backup; retrying", &error);
-                appender.not_before = appender.not_before.max(uptime() + RETRY_PAUSE);
+                // After a longer pause, a waiting process would take over first, without the buffered writes.
+                let now = uptime();
+                appender.not_before = appender.not_before.clamp(now + RETRY_PAUSE, now + SAVE_INTERVAL);
             }
         }
         Ok(())
