@@ -11,15 +11,16 @@ const README: &str = "README.md";
 const MAX_WORDS_OF_README: usize = 700;
 const MAX_WORDS_OF_PAGE: usize = 2_000;
 /// All pages in `docs` together, without `docs/internals`.
-const MAX_WORDS_FOR_USERS: usize = 44_000;
+const MAX_WORDS_FOR_USERS: usize = 37_800;
 const GENERATED: [&str; 3] = ["docs/commands.md", "docs/flags.md", "docs/metrics.md"];
 
 /// Pages that have moved, and only link to their new location.
-const REDIRECTS: [&str; 2] = ["docs/operations.md", "docs/overload.md"];
+const REDIRECTS: [&str; 3] = ["docs/operations.md", "docs/overload.md", "docs/standby-etcd.md"];
 
 /// The pages that released binaries, systemd units, charts and alert rules refer users to. Released texts cannot
 /// change, so these paths must remain.
 const REFERENCED_BY_RELEASES: &[&str] = &[
+    "backup-etcd.md",
     "backup.md",
     "cluster.md#compare-the-data",
     "disasters.md",
@@ -27,21 +28,27 @@ const REFERENCED_BY_RELEASES: &[&str] = &[
     "full-disk.md",
     "helm-certificates.md",
     "helm-move.md#peer-tls",
-    "helm.md",
+    "helm.md#a-pod-is-not-ready",
+    "helm.md#change-the-root-password",
     "install.md",
-    "lost-member.md",
-    "migrating.md",
+    "lost-member.md#lost-wal",
+    "lost-member.md#wrong-volume-or-address",
+    "migrating.md#roll-back-to-etcd",
     "operations.md",
     "overload.md",
     "prefix-quotas.md",
     "production.md",
     "replacing-etcd.md",
-    "restore.md",
+    "restore.md#a-damaged-backup",
+    "restore.md#server-restore-flags",
     "self-managing.md",
-    "split-brain.md",
-    "standby-etcd.md",
+    "sizing.md#memory-pools",
+    "split-brain.md#keep-a-running-side",
+    "standby-etcd.md#detach-the-standby",
+    "standby-etcd.md#requirements",
     "standby.md#fail-over",
-    "tls.md",
+    "standby.md#if-its-data-diverges",
+    "tls.md#from-one-ca-to-two",
     "troubleshooting.md",
     "users.md",
 ];
@@ -82,7 +89,7 @@ fn each_directory_index_lists_its_pages() {
 #[test]
 fn links_lead_to_files_and_headings() {
     let mut wrong = Vec::new();
-    let others = ["CHANGELOG.md", "SECURITY.md"].map(|name| (name.to_owned(), read(name)));
+    let others = ["CHANGELOG.md", "SECURITY.md", "UPGRADING.md"].map(|name| (name.to_owned(), read(name)));
     for (name, text) in pages().into_iter().chain(others) {
         let page = Path::new(ROOT).join(&name);
         for (file, anchor) in links(&text) {

@@ -130,6 +130,7 @@ scenario_debian_with_tls_and_volumes() {
   run abc 'systemctl daemon-reload && systemctl start --no-block etcd'
   run abc 'export ETCDCTL_ENDPOINTS=<ENDPOINTS> && systemctl start etcd && decklog move status' '...The next member may stop.'
   follow after-the-move 'Finalize the migration' 'Copy the settings'
+  copy_removal_script
   # Too early, the purge must not happen.
   paste_on a "$(section after-the-move 'Remove the package')"
   run a 'dpkg --status etcd-server && systemctl is-active etcd && test -e /etc/systemd/system/etcd.service.d/decklog.conf' ...
@@ -181,7 +182,7 @@ check_other_hosts() { # check_other_hosts INSTALL REMOVE
     decklog ctl put colour blue' OK
   run c "$main_pid >pid && $1" '...dynamic user.../usr/local/bin/decklog overrides.../etc/systemd/system/decklog.service overrides...'
   run c "$2 && $main_pid | cmp pid && $1" ...
-  follow_in_turn c install 'Switch from the archive to the package'
+  follow_in_turn c ../UPGRADING 'Switch from the archive to the package'
   run c 'etcdctl get colour --print-value-only' blue
 }
 

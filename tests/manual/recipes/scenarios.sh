@@ -271,14 +271,14 @@ scenario_without_auto() {
 scenario_from_plain_text() {
   plain_cluster
   check_sandbox 6
-  follow ../CHANGELOG 'Installations with a dynamic user'
+  follow ../UPGRADING 'Installations with a dynamic user'
   follow production '1. Create the certificate authorities'
   follow tls 'Enable TLS on a running cluster' 'Check both ports'
   run a 'cd /etc/decklog && decklog health --endpoints https://127.0.0.1:2379 --cacert ca.crt --cert member.crt --key member.key' '... is healthy...'
   follow users 'Enable authentication on a running cluster'
   follow backup 'Enable continuous backup' 'Verify a backup'
   check_upgrade_of_archive
-  follow_in_turn 'a b c' install 'Switch from the archive to the package'
+  follow_in_turn 'a b c' ../UPGRADING 'Switch from the archive to the package'
   check_sandbox 379
   check_colour blue
 }
@@ -288,11 +288,12 @@ scenario_from_one_ca() {
   local asks_peer='curl -s --cacert ca.crt --cert client/member.crt --key client/member.key https://10.0.0.1:2380/version || echo refused'
   one_ca_cluster
   run '' "$asks_peer" '...etcdserver...'
-  follow tls 'Restrict peer Common Names'
+  follow ../UPGRADING 'Restrict peer Common Names'
   paint red
   run '' "$asks_peer" refused
   follow production '1. Create the certificate authorities'
-  follow tls 'Create a separate peer CA' 'Check both ports'
+  follow ../UPGRADING 'Create a separate peer CA'
+  follow tls 'Check both ports'
   paint green
   check_colour green
 }
@@ -325,6 +326,9 @@ check_move_of_one_member() {
   run a 'decklog ctl get colour --print-value-only' red
 }
 
+# `paste_on` runs only the commands for the hosts, so they need the script beforehand.
+copy_removal_script() { run_blocks "$(section after-the-move 'Remove the package' | only_steps 2 2)"; }
+
 # A step fails, and the reader pastes the later ones anyway. The data must stay in place, and the new unit must not start.
 check_failed_moves() {
   local move purge
@@ -354,6 +358,7 @@ scenario_after_the_move() {
   follow migrating systemd
   run abc 'rm /etc/systemd/system/decklog.service && apt install ./decklog_*.deb' '.../usr/local/bin/decklog overrides...'
   follow after-the-move 'Finalize the migration' 'Copy the settings'
+  copy_removal_script
   check_failed_moves
   follow_in_turn 'a b' after-the-move 'Move the data'
   move_volume c

@@ -63,13 +63,13 @@ check_standby() { # check_standby HOST: it is ready, and a learner without a cli
 
 scenario_beside_etcd() {
   local attach
-  attach=$(section standby-etcd 'Attach the standby')
+  attach=$(section standby 'Attach it to etcd')
   etcd_with_kubeadm_ca
   switch_on d
   run_blocks "${attach%%$'\n'3. *}"
   run_blocks "$(section production '4. Install' | only_for d)"
   run_blocks "${attach#*$'\n'4. }"
-  follow standby-etcd 'Compare the hash'
+  follow standby 'Compare the hash'
   follow standby 'Monitor the lag'
 
   # A time is refused if the standby was behind near it, so this looks for one that is not.
@@ -82,18 +82,18 @@ scenario_beside_etcd() {
     paint blue
   done
   open_fresh_shells
-  run_blocks "$(section standby-etcd 'Restore a deleted namespace' | sed '/^ *a\$/d; s/--namespace <NAMESPACE>/--prefix <PREFIX>/')"
+  run_blocks "$(section standby 'Restore a deleted namespace' | sed '/^ *a\$/d; s/--namespace <NAMESPACE>/--prefix <PREFIX>/')"
   check_colour blue a
-  printf 'standby-etcd.md: %s\n' 'Attach the standby' 'Restore a deleted namespace' >>"$work/followed"
+  printf 'standby.md: %s\n' 'Attach it to etcd' 'Restore a deleted namespace' >>"$work/followed"
 
-  follow standby-etcd 'Detach the standby'
+  follow standby 'Detach the standby'
   client 'etcdctl member list | wc -l' 1
   paint green
   run_blocks "${attach#*$'\n'4. }"
   wait_for_backup d
   run d "decklog restore --from $backup $with_key --time <TIME> --dry-run" ...Found:...
 
-  follow standby-etcd 'Recover the whole cluster'
+  follow standby 'Recover the whole cluster'
   run '' 'scp d:/root/restored.db a:/root'
   run a 'systemctl stop etcd && rm -r /var/lib/etcd/default &&
     original-etcdctl snapshot restore restored.db --data-dir /var/lib/etcd/default --name a \

@@ -11,7 +11,7 @@ grep --quiet 'share one CA' "$log" || fail "the upgrade does not mention the sha
 ask_peer_port store-tls 0
 refused 'both CAs' 'helm upgrade store $chart --reuse-values --set tls.peerSecret=store-members'
 
-page=helm-certificates.md
+page=../UPGRADING.md
 manual 'Switch to a separate peer CA' 1
 for pod in store-{0,1,2}; do wait_for 300 waits_for "$pod" 'changed certificate files are in use'; done
 manual 'Switch to a separate peer CA' 2
