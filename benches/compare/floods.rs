@@ -188,7 +188,7 @@ pub fn headline(report: &Report) -> String {
         floods().filter(|case| rounds(case, kind).iter().any(|round| round["end"].is_string())).count()
     });
     format!(
-        "\nWe also [overloaded a server](benches/results/floods.md) with 512 MiB in {} ways. etcd crashed or failed its other clients in {etcd} of these tests, and Decklog in {decklog}.\n",
+        "\nWe also [overloaded a server](benches/results/floods.md) that had 512 MiB of memory, in {} ways. etcd crashed or failed its other clients in {etcd} of these tests, and Decklog in {decklog}.\n",
         floods().count()
     )
 }

@@ -76,7 +76,7 @@ pub fn headlines(reports: &[Report]) -> Result<String, String> {
         text += &headline(&name, case, pointer);
     }
     text += &match find_report(reports, ThreeMembers)?.seconds {
-        seconds @ THROUGHPUT_SECONDS.. => format!("\nThroughput rounds lasted {seconds} seconds.\n"),
+        THROUGHPUT_SECONDS.. => String::new(),
         seconds => format!("\n**Throughput rounds lasted only {seconds} seconds.**\n"),
     };
     Ok(text + &crate::floods::headline(find_report(reports, Floods)?))
