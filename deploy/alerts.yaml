@@ -111,7 +111,8 @@ groups:
         # A member that cannot reach the target does not learn that another one has saved its writes.
         expr: >-
           max by (job) (decklog_backup_unsaved_seconds) > 60
-          unless time() - max by (job) (decklog_backup_last_save_timestamp_seconds) < 120
+          unless time() - max by (job)
+          (decklog_backup_last_save_timestamp_seconds unless on (job, instance) decklog_backup_follower_writing) < 120
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -131,10 +132,47 @@ groups:
         annotations:
           summary: "The backup fails on {{ $labels.instance }} every hour. Without pruning, the backup target will fill up."
       - alert: DecklogBackupHasGap
-        expr: increase(decklog_backup_gaps_total[1h]) > 0
+        # A backup follower usually finds a gap at startup, before its first scrape, so Prometheus sees no increase.
+        expr: >-
+          increase(decklog_backup_gaps_total[1h]) > 0
+          or (decklog_backup_gaps_total > 0 and on (job, instance) decklog_backup_follower_writing
+          and on (job, instance) time() - process_start_time_seconds < 3600)
         labels: { severity: warning }
         annotations:
           summary: "Some restore points from the last hour are missing. Check the logs on {{ $labels.instance }}."
+      - alert: DecklogBackupIsStale
+        # Only `decklog backup follow` exports the second metric. The ranges include followers that are down or keep crashing.
+        expr: >-
+          time() - max by (job) (last_over_time(decklog_backup_last_save_timestamp_seconds[1d])
+          and on (job, instance) last_over_time(decklog_backup_follower_writing[1d])) > 120
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "No backup follower in {{ $labels.job }} has a recent restore point. Check their logs."
+      - alert: DecklogBackupFollowerIsDown
+        # Only the job's name identifies a follower that has never started, or has been down for over a day.
+        expr: >-
+          (last_over_time(decklog_backup_follower_writing[1d]) unless on (job, instance) decklog_backup_follower_writing)
+          or on (job, instance) up{job=~"decklog-backup(-[^/]+)?"} == 0
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: "Prometheus cannot reach the backup follower {{ $labels.instance }}. Check its logs."
+          description: "If you have removed this follower and its scrape target, the alert ends after a day."
+      - alert: DecklogFullBackupIsOld
+        # Failed downloads are retried too rarely for the alerts on failures. A follower that has only waited reports 0.
+        expr: time() - max by (job) (decklog_backup_last_full_timestamp_seconds > 0) > 2 * 86400
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The latest full backup in {{ $labels.job }} is {{ $value | humanizeDuration }} old. Check the logs of its followers."
+      - alert: DecklogBackupHasMismatch
+        # A restart or the next full backup resets the gauge, but the restore points stay in doubt.
+        expr: max_over_time(decklog_backup_mismatch[1d]) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "Within the last day, a full backup by {{ $labels.instance }} differed from the change log."
+          description: "Restore points between it and the previous full backup may be wrong. Run decklog backup verify, and compare the hashes of etcd's members."
       - alert: DecklogCertificateExpires
         expr: decklog_certificate_not_after_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }

@@ -4,7 +4,7 @@
 #   deploy/packages.sh ARCHIVE [deb|rpm]      by default both kinds, which need dpkg-deb and rpmbuild
 #
 # ARCHIVE may also be the unpacked folder. It must be for this machine, because its program prints the shell completions.
-# `decklog` has the program, the unit and the manual. `decklog-etcdctl` adds the names etcdctl and etcdutl.
+# `decklog` has the program, the units and the manual. `decklog-etcdctl` adds the names etcdctl and etcdutl.
 # DECKLOG_MAINTAINER names the packager, as `NAME <ADDRESS>`. The same archive and tools always give the same files.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -40,7 +40,7 @@ trap 'rm -rf "$work"' EXIT
 put() { install -D -m 0644 /dev/stdin "$1"; }
 
 lay_out_server() { # lay_out_server UNPACKED_ARCHIVE
-  local top=$work/decklog
+  local top=$work/decklog paths='s|/usr/local/share/doc/decklog/|/usr/share/doc/decklog/docs/|; s|/usr/local/bin/|/usr/bin/|'
   install -D "$1/decklog" "$top/usr/bin/decklog"
   # The pages link to each other and to deploy/, so they keep their places.
   mkdir -p "$top/usr/share/doc/decklog"
@@ -51,10 +51,10 @@ lay_out_server() { # lay_out_server UNPACKED_ARCHIVE
   {
     echo '# The settings of the member are in /etc/decklog/member.env. To change this unit, run "systemctl edit decklog".'
     echo '# The service can write only to /var/lib/decklog, /var/log/decklog, and directories that you add to ReadWritePaths=.'
-    sed -n '/^\[Unit\]$/,$p' "$1/deploy/decklog.service" | sed 's|/usr/local/share/doc/decklog/|/usr/share/doc/decklog/docs/|
-      s|/usr/local/bin/|/usr/bin/|; s|^DynamicUser=yes$|DynamicUser=no\nUser=decklog|
+    sed -n '/^\[Unit\]$/,$p' "$1/deploy/decklog.service" | sed -e "$paths" -e 's|^DynamicUser=yes$|DynamicUser=no\nUser=decklog|
       s|^\[Unit\]$|&\n# Without settings, the member would found a cluster of one.\nAssertFileNotEmpty=/etc/decklog/member.env|'
   } | put "$top/usr/lib/systemd/system/decklog.service"
+  sed "$paths" "$1/deploy/decklog-backup.service" | put "$top/usr/lib/systemd/system/decklog-backup.service"
 }
 
 lay_out_links() {
@@ -148,6 +148,7 @@ $(sed '1d; s/%/%%/g' "$here/package/removing.sh")
 %files
 /usr/bin/decklog
 /usr/lib/systemd/system/decklog.service
+/usr/lib/systemd/system/decklog-backup.service
 /usr/share/decklog
 %doc /usr/share/doc/decklog
 END

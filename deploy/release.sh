@@ -40,11 +40,12 @@ if command -v strip >/dev/null; then strip -o "$work/$name/decklog" "$binary"; e
 chmod 0755 "$work/$name/decklog"
 # Installers unpack or move single names. Neither a symbolic nor a hard link survives both.
 for copy in etcd etcdctl etcdutl; do cp -p "$work/$name/decklog" "$work/$name/$copy"; done
-cp "$root"/{README.md,CHANGELOG.md,SECURITY.md,LICENSE} "$work/$name/"
+cp "$root"/{README.md,CHANGELOG.md,UPGRADING.md,SECURITY.md,LICENSE} "$work/$name/"
 "$root/deploy/notices.sh" >"$work/$name/NOTICES"
 cp --recursive "$root/docs" "$work/$name/"
 cp "$root"/benches/results/*.{md,svg} "$work/$name/benches/results/"
 cp "$root"/deploy/{alerts.yaml,dashboard.json,compose.yaml,decklog.service,files.sh,image.sh,Dockerfile,etcd.Dockerfile} "$work/$name/deploy/"
+cp "$root"/deploy/decklog-backup.{service,yaml} "$work/$name/deploy/"
 cp --recursive --dereference "$root/deploy/chart" "$work/$name/deploy/"
 # The same files always give the same archive.
 tar --sort=name --owner=0 --group=0 --numeric-owner --mtime="@${SOURCE_DATE_EPOCH:-0}" -C "$work" -cf - "$name" |

@@ -25,11 +25,11 @@ elif [ ! -e /etc/decklog ]; then
   install -m 0644 /usr/share/decklog/member.env.example /etc/decklog
 fi
 
-if [ ! -s /etc/decklog/member.env ]; then
-  echo "decklog: decklog.service will not start until you create /etc/decklog/member.env. For a single member, copy /usr/share/decklog/member.env.example. For a cluster or a migration from etcd, see /usr/share/doc/decklog/docs/install.md."
+if [ ! -s /etc/decklog/member.env ] && [ ! -s /etc/decklog/backup.env ]; then
+  echo "decklog: decklog.service will not start until you create /etc/decklog/member.env. For a single member, copy /usr/share/decklog/member.env.example. For a cluster or a migration from etcd, see /usr/share/doc/decklog/docs/install.md. To back up an etcd cluster instead, see backup-etcd.md in that directory."
 fi
 
-for file in /usr/local/bin/decklog /etc/systemd/system/decklog.service; do
+for file in /usr/local/bin/decklog /etc/systemd/system/decklog.service /etc/systemd/system/decklog-backup.service; do
   # A masked unit is a link to /dev/null, which is no regular file.
   if [ -f "$file" ]; then
     echo "decklog: $file overrides the file installed by this package. See /usr/share/doc/decklog/docs/install.md." >&2
@@ -43,4 +43,7 @@ if [ -d /run/systemd/system ]; then
       echo "decklog: the member is still running the previous binary. Run 'systemctl restart decklog' on one host at a time."
       ;;
   esac
+  if systemctl is-active --quiet decklog-backup.service; then
+    echo "decklog: the backup follower is still running the previous binary. Run 'systemctl restart decklog-backup'."
+  fi
 fi

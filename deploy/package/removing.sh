@@ -6,8 +6,10 @@ set -e
 case $1 in
   remove | 0)
     # A unit in /etc is not that of the package.
-    if [ -d /run/systemd/system ] && [ ! -e /etc/systemd/system/decklog.service ]; then
-      systemctl disable --now decklog.service || true
-    fi
+    for unit in decklog-backup.service decklog.service; do
+      if [ -d /run/systemd/system ] && [ ! -e "/etc/systemd/system/$unit" ]; then
+        systemctl disable --now "$unit" || true
+      fi
+    done
     ;;
 esac

@@ -19,7 +19,7 @@ pack_in() { # pack_in FOLDER
 
 # A second run, later and with other habits, gives the same bytes. Both kinds have the archive's program and manual.
 check_files() {
-  local top
+  local top unit
   (umask 077 && TZ=Asia/Tokyo pack_in second)
   diff -r first second
   [[ $(cd first && sha256sum --check SHA256SUMS | wc -l) == 5 ]] || die "SHA256SUMS must have the archive and four packages"
@@ -29,7 +29,10 @@ check_files() {
     cmp "$name/decklog" "$top/usr/bin/decklog"
     cmp "$name/NOTICES" "$top/usr/share/doc/decklog/NOTICES"
     diff -r "$name/docs" "$top/usr/share/doc/decklog/docs"
-    test -f "$top$(sed -n 's/^Documentation=file://p' "$top/usr/lib/systemd/system/decklog.service")"
+    cmp "$root/deploy/decklog-backup.yaml" "$top/usr/share/doc/decklog/deploy/decklog-backup.yaml"
+    for unit in decklog decklog-backup; do
+      test -f "$top$(sed -n 's/^Documentation=file://p' "$top/usr/lib/systemd/system/$unit.service")"
+    done
   done
   [[ -z $(dpkg-deb --field first/decklog_*.deb Conflicts Breaks Replaces Provides) ]] || die "apt could remove etcd's server"
 }

@@ -3,7 +3,7 @@
 #
 #   tests/manual/recipes.sh BINARY [SCENARIO...]      needs root
 #
-# In recipes/, scenarios.sh and standby.sh stage the accidents, and pages.sh reads the commands from the pages. The
+# In recipes/, scenarios.sh, standby.sh and follower.sh stage the accidents, and pages.sh reads the commands. The
 # scenarios of packages.sh run only by name. DECKLOG_TRANSCRIPT=1 prints each command with its output.
 # The hosts `a$` to `f$` have the addresses 10.0.0.1 to 10.0.0.6, and `$` is the operator's machine. They are in
 # namespaces that end with the script. Missing programs are installed as Debian packages.
@@ -16,7 +16,7 @@ set -euo pipefail
 # A recipe must not stay untested because no scenario names it.
 check_that_all_were_followed() {
   local missing
-  missing=$(cd "$root/docs" && grep -lE '^ *[a-f]+\$ ' -- *.md |
+  missing=$(cd "$root/docs" && grep -lE '^ *[a-f]+\$ ' -- *.md ../UPGRADING.md |
     xargs awk 'sub(/^##+ /, "") || FNR == 1 { heading = $0 } /^ *```console$/ { print FILENAME ": " heading }' |
     sort -u | comm -23 - <(sort -u "$work/followed"))
   [[ -z $missing ]] || die "no scenario follows these sections: $missing"
@@ -27,7 +27,7 @@ make_packages() { # make_packages [KIND]
   local arch
   arch=$(dpkg --print-architecture)
   local old=$work/old/decklog-1.0.0-linux-$arch new=$work/new/decklog-1.0.1-linux-$arch
-  install -D -m 0644 "$root/deploy/decklog.service" "$old/deploy/decklog.service"
+  install -D -m 0644 -t "$old/deploy" "$root"/deploy/*.service
   strip --strip-debug -o "$old/decklog" "$binary"
   mkdir "$work/new"
   cp -r "$old" "$new"
@@ -40,7 +40,7 @@ make_packages() { # make_packages [KIND]
 
 if [[ ${1:-} != inside ]]; then
   binary=$(realpath "${1:?usage: tests/manual/recipes.sh BINARY [SCENARIO...]}")
-  mapfile -t scenarios < <(sed -n 's/^scenario_\(.*\)() {$/\1/p' "$root"/tests/manual/recipes/{standby,scenarios}.sh)
+  mapfile -t scenarios < <(sed -n 's/^scenario_\(.*\)() {$/\1/p' "$root"/tests/manual/recipes/{standby,scenarios,follower}.sh)
   (($# == 1)) || scenarios=("${@:2}")
   namespaces=(unshare --mount --net --pid --fork --mount-proc --kill-child)
   "${namespaces[@]}" true 2>/dev/null || skip "the recipes of the manual: namespaces require root"
@@ -74,6 +74,8 @@ die() { echo "recipes.sh ($scenario): $*" >&2; exit 1; }
 . "$root/tests/manual/recipes/scenarios.sh"
 # shellcheck source=tests/manual/recipes/standby.sh
 . "$root/tests/manual/recipes/standby.sh"
+# shellcheck source=tests/manual/recipes/follower.sh
+. "$root/tests/manual/recipes/follower.sh"
 # shellcheck source=tests/manual/recipes/packages.sh
 . "$root/tests/manual/recipes/packages.sh"
 

@@ -9,6 +9,8 @@ for image in "${images[@]}"; do
   case $image in */etcd:*) etcd=$image ;; */pause:*) pause=$image ;; esac
   [[ $image == */etcd:* ]] || tags+=("$name/kubernetes=$image")
 done
+# A story may add arguments for each node's `docker run`.
+node_options=()
 token=abcdef.0123456789abcdef
 key=$(head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n')
 # A container cannot read the kernel's configuration. kube-proxy needs no conntrack program here. CoreDNS is no pod.
@@ -70,7 +72,7 @@ start_node() { # start_node NUMBER
     --device /dev/kmsg --device-cgroup-rule 'a *:* rwm')
   for right in AUDIT_CONTROL AUDIT_READ DAC_READ_SEARCH IPC_LOCK IPC_OWNER LEASE LINUX_IMMUTABLE MAC_ADMIN MAC_OVERRIDE \
     NET_ADMIN NET_BROADCAST SYS_ADMIN SYS_NICE SYS_PTRACE SYSLOG; do rights+=(--cap-add "$right"); done
-  docker run --detach --name "$name-$1" --hostname "node-$1" --network "$name" "${rights[@]}" \
+  docker run --detach --name "$name-$1" --hostname "node-$1" --network "$name" "${rights[@]}" "${node_options[@]}" \
     --env PATH=/kube:/shared:/usr/sbin:/usr/bin --env HOME=/root \
     --tmpfs /run:exec --tmpfs /tmp:exec --tmpfs /var/lib/containerd:exec --volume /var/lib/kubelet --volume /volumes \
     --volume /usr:/usr:ro --volume "$kube:/kube:ro" --volume "$work/shared:/shared:ro" \

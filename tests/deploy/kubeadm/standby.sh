@@ -1,15 +1,13 @@
 # shellcheck shell=bash disable=SC2154,SC2034
-# A story of tests/deploy/kubeadm.sh: a cluster on real etcd gets a standby, by the commands of docs/standby-etcd.md.
+# A story of tests/deploy/kubeadm.sh: a cluster on real etcd gets a standby, by the commands of docs/standby.md.
 #
 # Host a is node 1, and d is a container without systemd. So this story stands in for the package and its unit, which
 # tests/manual/recipes/standby.sh covers.
 
-# shellcheck source=tests/manual/recipes/pages.sh
-. "$root/tests/manual/recipes/pages.sh"
+# shellcheck source=tests/deploy/kubeadm/recipes.sh
+. "$root/tests/deploy/kubeadm/recipes.sh"
 
-# As in tests/manual/recipes, a command gets only the variables that earlier ones have exported on its host.
 execute() {
-  local shell='cd && : >>.variables && . ./.variables && trap "export -p >~/.variables" EXIT && eval "$0"'
   case $1:$2 in
     admin:*) output=$(cd "$work" && eval "$2" 2>&1) ;;
     'd:systemctl enable --now '*)
@@ -18,16 +16,14 @@ execute() {
         bash -ac '. /etc/decklog/member.env && echo $$ >/run/standby.pid && exec decklog'
       ;;
     'd:systemctl disable --now '*) output=$(on d pkill --pidfile /run/standby.pid) && wait "${pids[standby]}" ;;
-    *) output=$(on "${1/a/1}" timeout "$limit" env ETCDCTL_{DIAL,COMMAND}_TIMEOUT=20s bash -c "$shell" "$2" 2>&1) ;;
+    *) execute_on "${1/a/1}" "$2" ;;
   esac
 }
 scp() { docker cp --quiet "$name-1:${2#a:}" "$3"; } # scp -r a:FOLDER FOLDER
 may_repeat() { [[ $1 =~ ^curl|hashkv|--dry-run|backup\ verify ]]; }
-steps() { section standby-etcd "$1" | sed "s/10\.0\.0\.1\b/$(address 1)/g; s/10\.0\.0\.4\b/$(address d)/g"; }
+steps() { section standby "$1" | sed "s/10\.0\.0\.1\b/$(address 1)/g; s/10\.0\.0\.4\b/$(address d)/g"; }
 follow() { on d rm -f /root/.variables; run_blocks "$(steps "$1")"; }
 store() { run d ". /etc/decklog/client.env && etcdctl $1" "$2"; } # store COMMAND EXPECTED
-shop() { on 1 kubectl --namespace shop "$@"; }
-objects() { shop get deployments,replicasets,configmaps,secrets --output custom-columns=:.metadata.name,:.metadata.uid,:.data; }
 
 use_real_etcd
 cp "$binary" "$work/shared/decklog"
@@ -39,7 +35,7 @@ etcd_process=$(on 1 pgrep --exact etcd)
 
 docker run --detach --name "$name-d" --network "$name" --env PATH=/shared:/usr/bin --env HOME=/root \
   --volume /usr:/usr:ro --volume "$work/shared:/shared:ro" "$name/node" tail -f /dev/null >/dev/null
-attach=$(steps 'Attach the standby')
+attach=$(steps 'Attach it to etcd')
 run_blocks "${attach%%$'\n'3. *}"
 docker cp --quiet "$work/d" "$name-d:/etc/decklog"
 on d mkdir -p /mnt/backup/decklog
@@ -47,14 +43,7 @@ run_blocks "${attach#*$'\n'4. }"
 follow 'Compare the hash'
 say "the standby has the hash of etcd $etcd_version"
 
-{
-  on 1 kubectl create namespace shop
-  shop create configmap prices --from-literal tea=3
-  shop create secret generic till --from-literal code=4711
-  shop create deployment waiting --image="$pause" --replicas=2
-} >/dev/null
-wait_for 300 shop rollout status deployment/waiting --timeout=10s
-objects >"$work/objects"
+create_shop
 store 'get any -w fields' '..."Revision" : <SAVED>...'
 run d 'decklog restore --from /mnt/backup/decklog --backup-key-file /etc/decklog/backup.key --revision <SAVED> --dry-run' ...Found:...
 values+=([NAMESPACE]=shop [TIME]=$(date -u +%FT%T.%6NZ))
@@ -62,12 +51,7 @@ on 1 kubectl delete namespace shop --timeout=300s >/dev/null
 say "a namespace is deleted"
 
 follow 'Restore a deleted namespace'
-# The restored status already says that two pods run. A third one shows that the controllers work on these objects.
-shop scale deployment/waiting --replicas=3 >/dev/null
-wait_for 300 shop rollout status deployment/waiting --timeout=10s
-pods_run() { local pod; for pod in $(shop get pods --output name); do shop exec "$pod" -- tail --version || return; done; }
-wait_for 300 pods_run
-objects | diff "$work/objects" -
+check_shop 3
 follow 'Compare the hash'
 say "the namespace is back with the same objects, and its pods run"
 

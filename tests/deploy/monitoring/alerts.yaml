@@ -148,3 +148,77 @@ tests:
         exp_samples:
           - { labels: '{alertname="DecklogHasNoLeader", instance="d"}', value: 1 }
           - { labels: '{alertname="DecklogMemberIsLost", instance="a"}', value: 1 }
+  - name: healthy backup followers, of which one has lost its etcd, and an idle member raise no alert
+    interval: 1m
+    input_series:
+      - { series: 'up{job="decklog-backup", instance="a"}', values: 1x17 0 0 1 }
+      - { series: 'decklog_backup_follower_writing{job="decklog-backup", instance="a"}', values: 1x17 stale _ 1 }
+      - { series: 'decklog_backup_last_save_timestamp_seconds{job="decklog-backup", instance="a"}', values: 0+60x17 stale _ 0 }
+      - { series: 'decklog_backup_mismatch{job="decklog-backup", instance="a"}', values: 0x20 }
+      - { series: 'decklog_backup_gaps_total{job="decklog-backup", instance="a"}', values: 0x20 }
+      - { series: 'process_start_time_seconds{job="decklog-backup", instance="a"}', values: 0x19 1190 }
+      - { series: 'decklog_backup_follower_writing{job="decklog-backup", instance="b"}', values: 0x20 }
+      - { series: 'decklog_backup_last_save_timestamp_seconds{job="decklog-backup", instance="b"}', values: 0x20 }
+      - { series: 'decklog_backup_last_save_timestamp_seconds{job="members", instance="c"}', values: 0x20 }
+      - { series: 'decklog_backup_gaps_total{job="members", instance="c"}', values: 1x20 }
+      - { series: 'process_start_time_seconds{job="members", instance="c"}', values: 0x20 }
+    promql_expr_test:
+      - expr: max_over_time(ALERTS{alertstate="firing"}[20m])
+        eval_time: 20m
+        exp_samples: []
+  - name: each job has a backup follower with one fault
+    interval: 1m
+    input_series:
+      - { series: 'decklog_backup_follower_writing{job="stalled"}', values: 1x20 }
+      - { series: 'decklog_backup_last_save_timestamp_seconds{job="stalled"}', values: 0+60x9 540x10 }
+      - { series: 'decklog_backup_follower_writing{job="crash loop"}', values: _x10 1 stale 1 stale 1 stale 1 stale 1 stale 1 }
+      - { series: 'decklog_backup_last_save_timestamp_seconds{job="crash loop"}', values: _x10 0 stale 0 stale 0 stale 0 stale 0 stale 0 }
+      - { series: 'up{job="dead"}', values: 1 0x19 }
+      - { series: 'decklog_backup_follower_writing{job="dead"}', values: 1 stale }
+      - { series: 'decklog_backup_last_save_timestamp_seconds{job="dead"}', values: 0 stale }
+      - { series: 'decklog_backup_follower_writing{job="no longer discovered"}', values: 0 stale }
+      - { series: 'up{job="decklog-backup-never-started"}', values: 0x20 }
+      - { series: 'decklog_backup_mismatch{job="mismatch"}', values: 0 1 0x18 }
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="DecklogBackupIsStale", job="stalled"}', value: 1 }
+          - { labels: '{alertname="DecklogBackupIsStale", job="crash loop"}', value: 1 }
+          - { labels: '{alertname="DecklogBackupIsStale", job="dead"}', value: 1 }
+          - { labels: '{alertname="DecklogBackupFollowerIsDown", job="dead"}', value: 1 }
+          - { labels: '{alertname="DecklogBackupFollowerIsDown", job="no longer discovered"}', value: 1 }
+          - { labels: '{alertname="DecklogBackupFollowerIsDown", job="decklog-backup-never-started"}', value: 1 }
+          - { labels: '{alertname="DecklogBackupHasMismatch", job="mismatch"}', value: 1 }
+  - name: only the newest full backup of a job counts
+    interval: 5m
+    input_series:
+      - { series: 'decklog_backup_last_full_timestamp_seconds{job="old"}', values: 1x590 }
+      - { series: 'decklog_backup_last_full_timestamp_seconds{job="waiting"}', values: 0x590 }
+      - { series: 'decklog_backup_last_full_timestamp_seconds{job="taken over", instance="a"}', values: 1x590 }
+      - { series: 'decklog_backup_last_full_timestamp_seconds{job="taken over", instance="b"}', values: 0x289 86400x300 }
+    promql_expr_test:
+      - { expr: ALERTS, eval_time: 47h, exp_samples: [] }
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 49h
+        exp_samples: [{ labels: '{alertname="DecklogFullBackupIsOld", job="old"}', value: 1 }]
+  - name: a gap before the first scrape of a backup follower alerts for an hour, also if the counter had that value before
+    interval: 1m
+    input_series:
+      - { series: decklog_backup_follower_writing, values: 1x90 }
+      - { series: decklog_backup_gaps_total, values: 1x90 }
+      - { series: process_start_time_seconds, values: 0x79 4790x10 }
+    promql_expr_test:
+      - { expr: 'count(ALERTS{alertname="DecklogBackupHasGap"})', eval_time: 1m, exp_samples: [{ value: 1 }] }
+      - { expr: ALERTS, eval_time: 70m, exp_samples: [] }
+      - { expr: 'count(ALERTS{alertname="DecklogBackupHasGap"})', eval_time: 90m, exp_samples: [{ value: 1 }] }
+  - name: a backup follower in the job of the members does not hide that their own backup is behind
+    interval: 1m
+    input_series:
+      - { series: 'decklog_backup_unsaved_seconds{instance="a"}', values: 0+60x20 }
+      - { series: 'decklog_backup_follower_writing{instance="d"}', values: 1x20 }
+      - { series: 'decklog_backup_last_save_timestamp_seconds{instance="d"}', values: 0+60x20 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{alertname="DecklogBackupIsBehind"}', value: 1 }]

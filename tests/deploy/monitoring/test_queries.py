@@ -1,4 +1,4 @@
-"""A real Prometheus scrapes three voters and a standby. The queries in deploy/ must find their metrics there."""
+"""A real Prometheus scrapes three voters, a standby and a backup follower. The queries in deploy/ must find their metrics."""
 
 import json
 import re
@@ -6,7 +6,7 @@ import unittest
 from typing import Any
 from urllib.parse import urlencode
 
-from members import PEERS, ROOT, Machine, encoded, fetch, free_port, until
+from members import DECKLOG, PEERS, ROOT, Machine, encoded, fetch, free_port, until
 
 DEPLOY = ROOT / "deploy"
 SELECTOR = re.compile(r"\b(?:etcd|decklog|grpc_server|process)_\w+(?:\{[^}]*\})?")
@@ -22,10 +22,15 @@ class Queries(unittest.TestCase):
         self.members.append(machine.standby("d", self.members, *flags))
         targets = [member.url.removeprefix("http://") for member in self.members]
         job = {"job_name": "decklog", "static_configs": [{"targets": targets}]}
+        follower = f"127.0.0.1:{free_port()}"
+        (machine.folder / "followed").mkdir()
+        flags = [f"--endpoints={self.members[0].url}", f"--to={machine.folder / 'followed'}", f"--metrics-addr={follower}"]
+        machine.start("follower", DECKLOG, "backup", "follow", *flags, "--dial-timeout=60s", "--command-timeout=60s")
+        machine.wait_for_line("follower", "the first restore point exists")
         config = {
             "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
             "rule_files": [str(DEPLOY / "alerts.yaml")],
-            "scrape_configs": [job],
+            "scrape_configs": [job, {"job_name": "decklog-backup", "static_configs": [{"targets": [follower]}]}],
         }
         (machine.folder / "prometheus.yaml").write_text(json.dumps(config))
         self.address = f"127.0.0.1:{free_port()}"
@@ -65,6 +70,13 @@ class Queries(unittest.TestCase):
         for variable in dashboard["templating"]["list"][1:]:
             selector, label = variable["query"].removeprefix("label_values(").removesuffix(")").rsplit(", ", 1)
             self.expect_data(f"count by ({label}) ({selector}) unless on ({label}) vector(0)")
+
+        # Members export these metrics, too, so the check of each rule below would not miss those of the follower.
+        for metric in ["decklog_backup_last_save_timestamp_seconds", "process_start_time_seconds"]:
+            self.expect_data(f'abs(time() - {metric}{{job="decklog-backup"}}) < 3600')
+        self.expect_data("abs(time() - decklog_backup_last_full_timestamp_seconds) < 3600")
+        self.expect_data('decklog_backup_gaps_total{job="decklog-backup"} == 0')
+        self.expect_data('count(decklog_backup_follower_writing) == 1 unless on () ALERTS{job="decklog-backup"}')
 
         # The metric of an alarm exists only while it is active.
         fetch(f"{self.members[0].url}/v3/kv/put", {"key": encoded("large"), "value": encoded("x" * 1_100_000)})

@@ -18,7 +18,7 @@ show_logs() {
   local host
   for host in "${!nspawn_ids[@]}"; do
     echo "--- the log of $host"
-    on "$host" 'journalctl --quiet --output cat --lines 6 --unit decklog --unit etcd' || true
+    on "$host" 'journalctl --quiet --output cat --lines 6 --unit decklog --unit decklog-backup --unit etcd' || true
   done
   # The threads that still run show where a server waits.
   ps -L -o pid,comm,wchan:32 -C decklog || true
@@ -168,7 +168,7 @@ one_ca_cluster() {
 }
 
 # In a container, systemd silently leaves out the restrictions that it cannot apply.
-check_sandbox() { # check_sandbox USER_ID
-  run a 'cd "/proc/$(systemctl show --value --property MainPID decklog)" &&
+check_sandbox() { # check_sandbox USER_ID [UNIT]
+  run a 'cd "/proc/$(systemctl show --value --property MainPID '"${2:-decklog}"')" &&
     grep -E "^(Uid|Seccomp):" status && test ! -w root/etc && test ! -e root/root/decklog' $'Uid:\t'"$1"$'...\nSeccomp:\t2'
 }
