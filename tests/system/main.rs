@@ -34,6 +34,7 @@ mod crash;
 mod discovery;
 mod embedded;
 mod etcdctl;
+mod follow;
 mod gateway;
 mod http;
 mod http2;

@@ -7,12 +7,12 @@ mod damage;
 mod fixture;
 mod initial_members;
 mod keys;
-mod outages;
+pub mod outages;
 mod pruning;
 mod rescue;
-mod restore_points;
+pub mod restore_points;
 mod restoring;
-mod s3;
+pub mod s3;
 mod standby;
 mod undo;
 mod upgrade;
@@ -37,54 +37,54 @@ use crate::support::captured::CapturedProcess;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{LIMIT, wait_for};
 
-const KEY: &str = "8vJ1m0c0yQ0mBq2n3v0S6o0yXq5hU1bJc9w3T7pL4aE=";
+pub const KEY: &str = "8vJ1m0c0yQ0mBq2n3v0S6o0yXq5hU1bJc9w3T7pL4aE=";
 const OTHER_KEY: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
-const GAPS: &str = "decklog_backup_gaps_total";
+pub const GAPS: &str = "decklog_backup_gaps_total";
 const UNSAVED: &str = "decklog_backup_unsaved_seconds";
 
 /// A backup target (directory or S3 bucket), with the environment variables that servers and tools need to use it.
-struct Backup {
-    url: String,
-    variables: Vec<(OsString, OsString)>,
+pub struct Backup {
+    pub url: String,
+    pub variables: Vec<(OsString, OsString)>,
     /// Holds the key file, and the backup unless that is in S3.
-    dir: TempDir,
+    pub dir: TempDir,
 }
 
 #[derive(Debug)]
-struct CommandResult {
-    succeeded: bool,
+pub struct CommandResult {
+    pub succeeded: bool,
     /// Standard output, followed by standard error.
-    text: String,
+    pub text: String,
 }
 
 /// The cluster state that a backup must preserve.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct State {
-    pairs: Vec<KeyValue>,
+pub struct State {
+    pub pairs: Vec<KeyValue>,
     /// The ID and granted TTL of each lease.
-    leases: Vec<(i64, i64)>,
+    pub leases: Vec<(i64, i64)>,
     /// The name and roles of each user.
-    users: Vec<(String, Vec<String>)>,
+    pub users: Vec<(String, Vec<String>)>,
 }
 
 impl Backup {
-    fn in_dir() -> Self {
+    pub fn in_dir() -> Self {
         let dir = tempfile::tempdir().expect("a temporary folder");
         Self { url: dir.path().join("backup").display().to_string(), variables: Vec::new(), dir }
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         Path::new(&self.url).join(name)
     }
 
     /// Writes a key file with this content, and makes servers and tools use it.
-    fn set_keys(&mut self, content: impl AsRef<[u8]>) {
+    pub fn set_keys(&mut self, content: impl AsRef<[u8]>) {
         let file = self.dir.path().join("keys");
         fs::write(&file, content).expect("the file can be written");
         self.variables.push(("ETCD_BACKUP_KEY_FILE".into(), file.into()));
     }
 
-    fn enable(&self, launch: &mut Launch) {
+    pub fn enable(&self, launch: &mut Launch) {
         launch.more_flags.push(format!("--backup-to={}", self.url));
         launch.variables.clone_from(&self.variables);
     }
@@ -96,18 +96,18 @@ impl Backup {
     }
 
     /// Starts a single-member cluster that writes this backup, and waits for its first full backup.
-    async fn serve(&self, flags: &[&str]) -> Server {
+    pub async fn serve(&self, flags: &[&str]) -> Server {
         let mut server = Server::launch(self.launch(flags)).await;
         assert!(server.wait_for_log("wrote a full backup").await, "{}", server.launch.log());
         server
     }
 
     /// Runs `decklog`, replacing each argument `URL` with the backup's URL.
-    async fn run(&self, args: &[&str]) -> CommandResult {
+    pub async fn run(&self, args: &[&str]) -> CommandResult {
         self.run_binary(decklog_program(), args).await
     }
 
-    async fn run_binary(&self, binary: &Path, args: &[&str]) -> CommandResult {
+    pub async fn run_binary(&self, binary: &Path, args: &[&str]) -> CommandResult {
         let mut command = Command::new(binary);
         command.args(args.iter().map(|arg| if *arg == "URL" { self.url.as_str() } else { arg }));
         command.current_dir(self.dir.path()).env("TZ", "UTC").envs(self.variables.clone());
@@ -119,12 +119,12 @@ impl Backup {
         }
     }
 
-    async fn restore(&self, flags: &[&str]) -> CommandResult {
+    pub async fn restore(&self, flags: &[&str]) -> CommandResult {
         self.run(&[&["restore", "--from", "URL"], flags].concat()).await
     }
 
     /// Waits until a timeline ends with this revision or a later one.
-    async fn wait_until_saved(&self, timeline: u64, revision: i64) {
+    pub async fn wait_until_saved(&self, timeline: u64, revision: i64) {
         let (timeline, mut listed) = (timeline.to_string(), String::new());
         let saved = wait_for(async || {
             listed = self.run(&["backup", "list", "URL", "--timeline", &timeline]).await.text;
@@ -142,7 +142,7 @@ impl Backup {
     }
 
     /// Restores a member's data directory, using the name, path and URLs from the member's flags.
-    async fn restore_member(&self, launch: &Launch, flags: &[&str]) -> CommandResult {
+    pub async fn restore_member(&self, launch: &Launch, flags: &[&str]) -> CommandResult {
         let (args, mut all_flags) = (launch.args(), flags.to_vec());
         for flag in ["--name=", "--data-dir=", "--initial-cluster=", "--initial-advertise-peer-urls="] {
             all_flags.extend(args.iter().map(String::as_str).rfind(|arg| arg.starts_with(flag)));
@@ -150,18 +150,18 @@ impl Backup {
         self.restore(&all_flags).await
     }
 
-    async fn restored_state(&self, flags: &[&str]) -> State {
+    pub async fn restored_state(&self, flags: &[&str]) -> State {
         State::of(&self.restored(flags).await.channel).await.expect("the restored server answers")
     }
 
-    async fn verify(&self) -> CommandResult {
+    pub async fn verify(&self) -> CommandResult {
         self.run(&["backup", "verify", "URL"]).await
     }
 }
 
 impl CommandResult {
     #[track_caller]
-    fn succeeds_with(&self, parts: &[&str]) -> &Self {
+    pub fn succeeds_with(&self, parts: &[&str]) -> &Self {
         assert!(
             self.succeeded && parts.iter().all(|part| self.text.contains(part)),
             "{parts:?}: {}",
@@ -171,7 +171,7 @@ impl CommandResult {
     }
 
     #[track_caller]
-    fn fails_with(&self, parts: &[&str]) -> &Self {
+    pub fn fails_with(&self, parts: &[&str]) -> &Self {
         assert!(
             !self.succeeded && parts.iter().all(|part| self.text.contains(part)),
             "{parts:?}: {}",
@@ -182,14 +182,14 @@ impl CommandResult {
 
     /// Returns the output between the first `before` and the next `after`.
     #[track_caller]
-    fn between(&self, before: &str, after: &str) -> &str {
+    pub fn between(&self, before: &str, after: &str) -> &str {
         let found = self.text.split_once(before).and_then(|(_, rest)| rest.split_once(after));
         found.unwrap_or_else(|| panic!("{before:?} is missing: {}", self.text)).0
     }
 }
 
 impl State {
-    async fn of(channel: &Channel) -> Result<Self, Status> {
+    pub async fn of(channel: &Channel) -> Result<Self, Status> {
         let mut state = Self { pairs: pairs_at(channel, 0).await?, ..Self::default() };
         let (mut leases, mut auth) = (LeaseClient::new(channel.clone()), AuthClient::new(channel.clone()));
         for pb::LeaseStatus { id } in
@@ -207,7 +207,7 @@ impl State {
     }
 
     /// Formats each key-value pair as `key=value`.
-    fn texts(&self) -> Vec<String> {
+    pub fn texts(&self) -> Vec<String> {
         self.pairs
             .iter()
             .map(|pair| format!("{}={}", pair.key.escape_ascii(), pair.value.escape_ascii()))
@@ -215,24 +215,24 @@ impl State {
     }
 }
 
-async fn pairs_at(channel: &Channel, revision: i64) -> Result<Vec<KeyValue>, Status> {
+pub async fn pairs_at(channel: &Channel, revision: i64) -> Result<Vec<KeyValue>, Status> {
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, ..Default::default() };
     let response = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX).range(all).await?;
     Ok(response.into_inner().kvs.iter().map(|pair| pair.decode().expect("the pair is valid")).collect())
 }
 
 /// Returns the current time in a format that `--time` accepts.
-fn now() -> String {
+pub fn now() -> String {
     chrono::Utc::now().to_rfc3339()
 }
 
 /// Returns the revision of the write.
-async fn put(server: &Server, key: impl Into<Bytes>, value: impl Into<Bytes>) -> i64 {
+pub async fn put(server: &Server, key: impl Into<Bytes>, value: impl Into<Bytes>) -> i64 {
     let request = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
     let response = KvClient::new(server.channel.clone()).put(request).await.expect("the put succeeds");
     response.into_inner().header.expect("an answer has a header").revision
 }
 
-async fn state_of(server: &Server) -> State {
+pub async fn state_of(server: &Server) -> State {
     State::of(&server.channel).await.expect("the server answers")
 }

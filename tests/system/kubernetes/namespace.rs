@@ -1,5 +1,5 @@
-//! Tests that one command restores a deleted namespace and its objects from a compressed snapshot, after the
-//! controllers have removed them.
+//! Tests that one command restores a deleted namespace and its objects from a compressed snapshot or a continuous
+//! backup, after the controllers have removed them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::control_plane::{create, define_custom_resource, pod_template, start_component};
 use super::undo::run;
 use super::{ApiServer, Store, config_map};
+use crate::follow::{Follower, empty_target, tls_flags, with_client_certificates};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::until;
@@ -149,4 +150,35 @@ async fn a_deleted_namespace_is_restored_into_etcd() {
     if let Some(etcd) = peer_or_skip("a_deleted_namespace_is_restored_into_etcd", "etcd") {
         check_namespace_on("a_deleted_namespace_is_restored_into_etcd", &etcd).await;
     }
+}
+
+/// `decklog backup follow` writes the backup, while the API server compacts etcd often.
+#[tokio::test]
+async fn a_deleted_namespace_is_restored_into_a_followed_etcd() {
+    let find = |name| peer_or_skip("a_deleted_namespace_is_restored_into_a_followed_etcd", name);
+    let binaries = ["kube-apiserver", "kubectl", "kube-controller-manager", "etcd"].map(find);
+    let [Some(api_server), Some(kubectl), Some(controllers), Some(etcd)] = &binaries else { return };
+    let ((_dir, authority), backup) = (crate::tls::authority(), empty_target());
+    let (launch, url) = with_client_certificates(etcd, &authority);
+    let (_etcd, tls) = (Server::launch(launch).await, tls_flags(&authority));
+    let tls = tls.each_ref().map(String::as_str);
+    let follower = Follower::start(&backup, &url, &tls).await;
+    let urls = std::slice::from_ref(&url);
+    let api =
+        ApiServer::start_on((api_server, kubectl), urls, &authority, &["--etcd-compaction-interval=10s"]);
+    api.wait_until_ready().await;
+    let key = [format!("--service-account-private-key-file={}", api.file("apiserver.key"))];
+    let manager = start_component(controllers, &api, &key);
+    fill_namespace(&api).await;
+    let (before, time) = (objects(&api), follower.restorable_time(&backup).await);
+
+    assert_eq!(api.request("DELETE", NAMESPACE, &json!({})).0, 200);
+    until("the namespace is gone", async || api.get(NAMESPACE).0 == 404).await;
+    drop(manager);
+    assert_eq!(objects(&api), BTreeMap::new());
+    let flags = ["--time", &time, "--namespace=specs", "--into", &url, "--command-timeout=60s"];
+    backup.restore(&[&flags[..], &tls].concat()).await.succeeds_with(&["  2  pods\n"]);
+    until("the API server has all objects", async || objects(&api) == before).await;
+    follower.stop().await;
+    assert!(!backup.verify().await.succeeds_with(&["intact"]).text.contains("GAP"));
 }

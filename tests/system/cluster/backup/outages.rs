@@ -13,15 +13,15 @@ use crate::support::server::Server;
 use crate::support::small_disk::SmallDisk;
 use crate::support::until::until;
 
-const FAILURES: &str = "decklog_backup_failures_total";
+pub const FAILURES: &str = "decklog_backup_failures_total";
 
 /// Replaces the backup directory with a regular file, so that even root cannot write to the backup.
-fn break_target(backup: &Backup) {
+pub fn break_target(backup: &Backup) {
     fs::rename(&backup.url, backup.dir.path().join("away")).expect("the backup exists");
     fs::write(&backup.url, "").expect("the file can be written");
 }
 
-fn repair_target(backup: &Backup) {
+pub fn repair_target(backup: &Backup) {
     fs::remove_file(&backup.url).expect("the file exists");
     fs::rename(backup.dir.path().join("away"), &backup.url).expect("the backup was moved");
 }

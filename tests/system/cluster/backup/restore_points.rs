@@ -87,29 +87,7 @@ pub(super) async fn check_random_points(mut backup: Backup) {
 async fn write(channel: Channel, mut random: SmallRng) {
     let mut kv = KvClient::new(channel);
     loop {
-        let operations = (0..random.random_range(1..4)).map(|part| {
-            let key = format!("{part}/{:02}", random.random_range(0..40));
-            let value: Vec<u8> = (0..random.random_range(0..200)).map(|_| random.random()).collect();
-            let lease = if random.random_bool(0.2) { random.random_range(1..=LEASES) } else { 0 };
-            let request = if random.random_bool(0.1) {
-                let range_end = format!("{}~", &key[..3]).into();
-                Request::RequestDeleteRange(pb::DeleteRangeRequest {
-                    key: key.into(),
-                    range_end,
-                    prev_kv: false,
-                })
-            } else {
-                Request::RequestPut(pb::PutRequest {
-                    key: key.into(),
-                    value: value.into(),
-                    lease,
-                    ..Default::default()
-                })
-            };
-            pb::RequestOp { request: Some(request) }
-        });
-        let txn = pb::TxnRequest { success: operations.collect(), ..Default::default() };
-        if kv.txn(txn).await.is_err() {
+        if kv.txn(random_txn(&mut random)).await.is_err() {
             let_time_pass(std::time::Duration::from_millis(10)).await;
         }
     }
@@ -119,7 +97,38 @@ async fn write(channel: Channel, mut random: SmallRng) {
 async fn sample_point(cluster: &Cluster, member: usize, random: &mut SmallRng) -> (i64, State) {
     let channel = channel(&cluster.urls()[member]);
     cluster.put_at(member, "mark", "").await;
-    // Rejected changes are harmless, because the expected state is read afterwards.
+    change_leases_and_users(&channel, random).await;
+    let first = cluster.put_at(member, "mark", "").await;
+    let state = wait_for(async || State::of(&channel).await.ok()).await.expect("the member answers");
+    let revision = random.random_range(first..cluster.put_at(member, "mark", "").await);
+    let pairs = wait_for(async || pairs_at(&channel, revision).await.ok()).await.expect("the member answers");
+    (revision, State { pairs, ..state })
+}
+
+/// Returns a transaction of puts and range deletions. Some of the puts have a lease.
+pub fn random_txn(random: &mut SmallRng) -> pb::TxnRequest {
+    let operations = (0..random.random_range(1..4)).map(|part| {
+        let key = format!("{part}/{:02}", random.random_range(0..40));
+        let value: Vec<u8> = (0..random.random_range(0..200)).map(|_| random.random()).collect();
+        let lease = if random.random_bool(0.2) { random.random_range(1..=LEASES) } else { 0 };
+        let request = if random.random_bool(0.1) {
+            let range_end = format!("{}~", &key[..3]).into();
+            Request::RequestDeleteRange(pb::DeleteRangeRequest { key: key.into(), range_end, prev_kv: false })
+        } else {
+            Request::RequestPut(pb::PutRequest {
+                key: key.into(),
+                value: value.into(),
+                lease,
+                ..Default::default()
+            })
+        };
+        pb::RequestOp { request: Some(request) }
+    });
+    pb::TxnRequest { success: operations.collect(), ..Default::default() }
+}
+
+/// Ignores rejected changes, so the caller must read the resulting state.
+pub async fn change_leases_and_users(channel: &Channel, random: &mut SmallRng) {
     let (mut leases, mut auth) = (LeaseClient::new(channel.clone()), AuthClient::new(channel.clone()));
     for _ in 0..2 {
         let (id, ttl) = (random.random_range(1..=LEASES), random.random_range(1000..2000));
@@ -139,10 +148,4 @@ async fn sample_point(cluster: &Cluster, member: usize, random: &mut SmallRng) -
     }
     drop(auth.role_add(pb::AuthRoleAddRequest { name: role.clone() }).await);
     drop(auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: name, role }).await);
-
-    let first = cluster.put_at(member, "mark", "").await;
-    let state = wait_for(async || State::of(&channel).await.ok()).await.expect("the member answers");
-    let revision = random.random_range(first..cluster.put_at(member, "mark", "").await);
-    let pairs = wait_for(async || pairs_at(&channel, revision).await.ok()).await.expect("the member answers");
-    (revision, State { pairs, ..state })
 }

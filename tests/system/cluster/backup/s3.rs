@@ -24,8 +24,8 @@ const ACCESS_KEY: &str = "tester";
 const SECRET: &str = "secret/of+the-tests";
 
 /// A running SeaweedFS.
-struct S3 {
-    _process: CapturedProcess,
+pub struct S3 {
+    pub process: CapturedProcess,
     port: u16,
     tls_port: u16,
     authority: (TempDir, Authority),
@@ -46,7 +46,7 @@ pub(super) fn backup_at(endpoint: &str) -> Backup {
 }
 
 impl S3 {
-    async fn start(test: &str) -> Option<Self> {
+    pub async fn start(test: &str) -> Option<Self> {
         let mut command = Command::new(peer_or_skip(test, "weed")?);
         let (authority, port, tls_port) = (tls::authority(), free_port(), free_port());
         let at = |name: &str| authority.0.path().join(name).display().to_string();
@@ -85,10 +85,10 @@ impl S3 {
         let process = CapturedProcess::spawn(&mut command);
         let listens = wait_for(async || tokio::net::TcpStream::connect(("127.0.0.1", port)).await.ok()).await;
         assert!(listens.is_some(), "SeaweedFS does not start; {}", process.output_so_far());
-        Some(Self { _process: process, port, tls_port, authority })
+        Some(Self { process, port, tls_port, authority })
     }
 
-    fn backup(&self) -> Backup {
+    pub fn backup(&self) -> Backup {
         backup_at(&format!("http://127.0.0.1:{}", self.port))
     }
 }

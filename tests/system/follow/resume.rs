@@ -1,0 +1,233 @@
+//! Tests how a follower resumes after the source has changed in its absence. A restored etcd keeps its cluster ID and
+//! reuses revisions, so a follower that simply continued would join two histories.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use decklog::wire::KeyValue;
+use futures_util::{StreamExt, stream};
+use rand::rngs::SmallRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{Rng, SeedableRng};
+
+use super::{Follower, calls, ctl, etcd_and_target, spans};
+use crate::cluster::backup::{Backup, GAPS, pairs_at, put, state_of};
+use crate::support::peers::peer_or_skip;
+use crate::support::seeds::{cases, seed};
+use crate::support::server::Server;
+
+const BUMP: i64 = 1000;
+
+/// What happens to the source while the follower is absent. The *head* is the last saved revision.
+#[derive(Clone, Copy, Debug)]
+enum Change {
+    Restarted,
+    CompactedAtSavedDeletion,
+    CompactedAtHead,
+    /// Some etcd versions omit this deletion from a watch that starts at its revision.
+    CompactedAtUnsavedDeletion,
+    RestoredBelowHead,
+    /// The source is at the head's revision again, and even has an equal event there.
+    RestoredUpToHead,
+    RestoredAndOvertaken,
+    RestoredAndBumped,
+    Emptied,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Outcome {
+    Continues,
+    Gap,
+    NewTimeline,
+}
+
+const RULES: [(Change, Outcome); 9] = [
+    (Change::Restarted, Outcome::Continues),
+    (Change::CompactedAtSavedDeletion, Outcome::Continues),
+    (Change::CompactedAtHead, Outcome::Continues),
+    (Change::CompactedAtUnsavedDeletion, Outcome::Gap),
+    (Change::RestoredBelowHead, Outcome::NewTimeline),
+    (Change::RestoredUpToHead, Outcome::NewTimeline),
+    (Change::RestoredAndOvertaken, Outcome::NewTimeline),
+    (Change::RestoredAndBumped, Outcome::Gap),
+    (Change::Emptied, Outcome::NewTimeline),
+];
+
+/// The source's keys at each revision that one span must hold.
+type History = BTreeMap<i64, Vec<KeyValue>>;
+
+struct Source {
+    server: Server,
+    etcdutl: PathBuf,
+    random: SmallRng,
+}
+
+#[tokio::test]
+async fn no_span_mixes_histories() {
+    let Some(etcdutl) = peer_or_skip("no_span_mixes_histories", "etcdutl") else { return };
+    let Some((server, url, backup)) = etcd_and_target().await else { return };
+    let (mut random, snapshot) = (SmallRng::seed_from_u64(seed()), backup.dir.path().join("snapshot"));
+    let mut source = Source { server, etcdutl, random: SmallRng::from_rng(&mut random) };
+    let mut follower = Follower::start(&backup, &url, &[]).await;
+    let (mut timelines, mut rules) = (vec![vec![History::from([(1, Vec::new())])]], RULES);
+    for step in 0..cases(RULES.len() as u64) as usize {
+        if step % RULES.len() == 0 {
+            rules.shuffle(&mut random);
+        }
+        let (change, outcome) = rules[step % RULES.len()];
+        let signal = *["STOP", "TERM", "KILL"].choose(&mut random).expect("there are signals");
+        println!("step {step}: {change:?} after SIG{signal}");
+        source.put_unique().await;
+        ctl(&source.server, &format!("snapshot save {}", snapshot.display())).await;
+        let head = source.diverge().await;
+        source.record(&mut timelines, head).await;
+        follower.wait_until_current().await;
+
+        let mut gaps = follower.metric(GAPS).await;
+        follower.process.signal(signal);
+        if signal != "STOP" {
+            follower.process.ended().await.expect("the follower ends");
+        }
+        source = source.restart(change, &snapshot).await;
+        let revision = source.write_after(change, head).await;
+        match outcome {
+            Outcome::Continues => {}
+            Outcome::Gap => timelines.last_mut().expect("there is a timeline").push(History::new()),
+            Outcome::NewTimeline => timelines.push(vec![History::new()]),
+        }
+        source.record(&mut timelines, revision).await;
+        if signal == "STOP" {
+            follower.process.signal("CONT");
+        } else {
+            (follower, gaps) = (Follower::start(&backup, &url, &[]).await, 0.0);
+        }
+        follower.wait_until_current().await;
+        let expected = timelines.iter().map(|timeline| timeline.iter().map(range_of).collect::<Vec<_>>());
+        assert_eq!(spans(&backup).await, expected.collect::<Vec<_>>(), "{change:?}");
+        assert_eq!(
+            follower.metric(GAPS).await - gaps,
+            f64::from(outcome != Outcome::Continues),
+            "{change:?}"
+        );
+    }
+    follower.stop().await;
+    check_histories(&backup, &timelines, &mut random).await;
+}
+
+fn range_of(history: &History) -> std::ops::RangeInclusive<i64> {
+    let first = *history.keys().next().expect("a history has a revision");
+    first..=first + history.len() as i64 - 1
+}
+
+/// Restores the end of each span, and a random revision in it.
+async fn check_histories(backup: &Backup, timelines: &[Vec<History>], random: &mut SmallRng) {
+    backup.verify().await.succeeds_with(&["intact"]);
+    for (number, timeline) in (1..).zip(timelines) {
+        for history in timeline {
+            for revision in [random.random_range(range_of(history)), *range_of(history).end()] {
+                let flags = ["--timeline", &number.to_string(), "--revision", &revision.to_string()];
+                assert_eq!(backup.restored_state(&flags).await.pairs, history[&revision], "{flags:?}");
+            }
+        }
+    }
+    // An emptied source must not become the default restore.
+    if timelines.len() > 1 {
+        backup.restore(&["--dry-run"]).await.fails_with(&["--timeline"]);
+    }
+}
+
+impl Source {
+    /// Writes a key that no other history has, and that stays. A span that mixed histories would restore it.
+    async fn put_unique(&mut self) -> i64 {
+        put(&self.server, self.random.random::<u64>().to_string(), "").await
+    }
+
+    /// Writes four revisions, of which only the first depends on the history. The third is a deletion.
+    async fn diverge(&mut self) -> i64 {
+        self.put_unique().await;
+        put(&self.server, "same", "").await;
+        ctl(&self.server, "del same").await;
+        put(&self.server, "same", "").await
+    }
+
+    /// Extends the newest history up to the revision `last`. An empty history starts there.
+    async fn record(&self, timelines: &mut [Vec<History>], last: i64) {
+        let history = timelines.iter_mut().flatten().next_back().expect("there is a history");
+        for revision in history.keys().next_back().map_or(last, |known| known + 1)..=last {
+            history.insert(revision, pairs_at(&self.server.channel, revision).await.expect("not compacted"));
+        }
+    }
+
+    /// Restarts etcd with the data that `change` calls for. This also ends the watch of a frozen follower.
+    async fn restart(self, change: Change, snapshot: &Path) -> Self {
+        let (launch, bump) = (self.server.kill(), format!("--bump-revision={BUMP}"));
+        let delete = || fs::remove_dir_all(launch.data_dir()).expect("the directory exists");
+        let restore = async |flags: &[&str]| {
+            delete();
+            let (member, file) = (launch.args(), snapshot.display().to_string());
+            let mut args = [&["snapshot", "restore", &file], flags].concat();
+            let is_shared = |arg: &&str| !arg.starts_with("--listen") && !arg.starts_with("--advertise");
+            args.extend(member.iter().map(String::as_str).filter(is_shared));
+            Backup::in_dir().run_binary(&self.etcdutl, &args).await.succeeds_with(&[]);
+        };
+        match change {
+            Change::RestoredBelowHead | Change::RestoredUpToHead | Change::RestoredAndOvertaken => {
+                restore(&[]).await
+            }
+            Change::RestoredAndBumped => restore(&[&bump, "--mark-compacted"]).await,
+            Change::Emptied => delete(),
+            _ => {}
+        }
+        Self { server: Server::launch(launch).await, ..self }
+    }
+
+    /// Makes the writes and compactions of `change`. Returns the source's last revision.
+    async fn write_after(&mut self, change: Change, head: i64) -> i64 {
+        let compact =
+            async |revision| drop(ctl(&self.server, &format!("compact --physical {revision}")).await);
+        match change {
+            Change::Restarted | Change::RestoredBelowHead | Change::RestoredAndBumped => {}
+            Change::CompactedAtSavedDeletion => compact(head - 1).await,
+            Change::CompactedAtHead => compact(head).await,
+            Change::CompactedAtUnsavedDeletion => {
+                ctl(&self.server, "del same").await;
+                compact(head + 1).await;
+            }
+            Change::RestoredUpToHead => return self.diverge().await,
+            Change::RestoredAndOvertaken => assert_eq!(self.diverge().await, head),
+            Change::Emptied => return 1,
+        }
+        self.put_unique().await
+    }
+}
+
+/// etcd blocks writes while a watch catches up on a long backlog, so the follower must not request it.
+#[tokio::test]
+async fn a_long_backlog_becomes_a_gap() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let first = put(&source, "key", "first").await;
+    Follower::start(&backup, &url, &[]).await.stop().await;
+    let write = async |_| _ = put(&source, "key", "missed").await;
+    stream::iter(0..10_000).for_each_concurrent(100, write).await;
+    let last = put(&source, "key", "last").await;
+    let follower = Follower::start(&backup, &url, &[]).await;
+    assert_eq!((follower.metric(GAPS).await, calls(&source, "Snapshot").await), (1.0, 2.0));
+    assert!(source.metric("etcd_debugging_mvcc_events_total") < 1000.0, "etcd has sent the backlog");
+    assert_eq!(spans(&backup).await, [[first..=first, last..=last]]);
+    backup.restore(&["--dry-run", "--revision=5000"]).await.fails_with(&["has a gap"]);
+    assert_eq!(backup.restored_state(&[]).await, state_of(&source).await);
+}
+
+/// Each attempt to catch up would make etcd build the same response again.
+#[tokio::test]
+async fn an_oversized_response_becomes_a_gap() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let first = put(&source, "key", "first").await;
+    let follower = Follower::start(&backup, &url, &["--max-recv-bytes=200000"]).await;
+    let large = put(&source, "key", vec![b'x'; 300_000]).await;
+    follower.wait_until_current().await;
+    assert_eq!((follower.metric(GAPS).await, calls(&source, "Watch").await), (1.0, 2.0));
+    assert_eq!(spans(&backup).await, [[first..=first, large..=large]]);
+    assert!(backup.restored_state(&[]).await == state_of(&source).await);
+}

@@ -1,0 +1,121 @@
+//! Tests with several writers on one target. One writes, and the others wait without a watch.
+
+use decklog::wire::KeyValue;
+
+use super::{DOWNLOADS, Follower, calls, check_unbroken, ctl, etcd_and_target, spans, start_load};
+use crate::cluster::backup::{Backup, pairs_at, put, state_of};
+use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::until;
+
+const WRITING: &str = "decklog_backup_follower_writing";
+const WAITING: &str = "waiting while another process writes the backup";
+
+#[tokio::test]
+async fn two_followers_take_over_from_each_other() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let _load = start_load(&source.channel);
+    let (one, other) = tokio::join!(Follower::start(&backup, &url, &[]), Follower::start(&backup, &url, &[]));
+    let (mut followers, mut revisions) = ([one, other], Vec::new());
+    // The frozen follower wakes up with unsaved writes, and still takes itself for the writer.
+    for signal in ["STOP", "KILL"] {
+        until("one follower writes and watches", async || {
+            followers.reverse();
+            (followers[0].metric(WRITING).await, followers[1].metric(WRITING).await) == (1.0, 0.0)
+                && source.metric("etcd_debugging_mvcc_watcher_total") == 1.0
+        })
+        .await;
+        let [writing, waiting] = &followers;
+        waiting.wait_for_log(WAITING).await;
+        waiting.wait_until_current().await;
+        writing.process.signal(signal);
+        revisions.push(put(&source, "key", signal).await);
+        waiting.wait_until_current().await;
+        if signal == "STOP" {
+            writing.process.signal("CONT");
+        }
+    }
+    assert_eq!(calls(&source, "Snapshot").await, 1.0);
+    check_unbroken(&backup, &source.channel, &revisions).await;
+}
+
+/// A member numbers its entries by raft index, so a follower must not continue a member's timeline.
+#[tokio::test]
+async fn a_follower_waits_for_a_member_and_then_starts_a_timeline() {
+    let (backup, plain) = (Backup::in_dir(), Launch::new(decklog_program(), &[]));
+    let mut writing = plain.clone();
+    backup.enable(&mut writing);
+    let mut source = Server::launch(writing.clone()).await;
+    let _load = start_load(&source.channel);
+    backup.wait_until_saved(1, put(&source, "key", "first").await).await;
+    let follower = Follower::start(&backup, &plain.client_url(), &[]).await;
+    follower.wait_for_log(WAITING).await;
+    let by_member = put(&source, "key", "member").await;
+    follower.wait_until_current().await;
+    assert_eq!((follower.metric(WRITING).await, follower.metric(DOWNLOADS).await), (0.0, 0.0));
+    check_unbroken(&backup, &source.channel, &[by_member]).await;
+
+    source.stop().await;
+    source = Server::launch(plain).await;
+    follower.wait_for_log("wrote a full backup").await;
+    let by_follower = put(&source, "key", "follower").await;
+    follower.wait_until_current().await;
+    assert_eq!(spans(&backup).await.len(), 2);
+
+    // The member may resume either timeline, after a gap.
+    source.stop().await;
+    source = Server::launch(writing).await;
+    assert!(source.wait_for_log("wrote a full backup").await);
+    let last = put(&source, "key", "member again").await;
+    follower.wait_until_current().await;
+    follower.stop().await;
+    backup.verify().await.succeeds_with(&["intact"]);
+    for revision in [by_follower, last] {
+        let expected = pairs_at(&source.channel, revision).await.expect("the source responds");
+        let mut restored = restored_in_each_timeline(&backup, revision).await;
+        restored.dedup();
+        assert_eq!(restored, [expected]);
+    }
+}
+
+/// A clone has the same cluster ID. Its advancing timeline must not make the original's follower wait and be ready.
+#[tokio::test]
+async fn a_follower_does_not_rely_on_the_backup_of_a_clone() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let mut launch = Launch::new(&source.launch.program, &[]);
+    launch.more_flags.extend(source.launch.args().into_iter().filter(|arg| arg.starts_with("--initial-")));
+    let clone = Server::launch(launch).await;
+    let (follower, _load) = (Follower::start(&backup, &url, &[]).await, start_load(&clone.channel));
+    put(&source, "key", "first").await;
+    follower.wait_until_current().await;
+    let _of_clone = Follower::start(&backup, &clone.launch.client_url(), &[]).await;
+
+    // After a reconnect, the follower finds that the clone has the newest timeline.
+    let source = Server::launch(source.kill()).await;
+    let last = put(&source, "key", "last").await;
+    follower.wait_until_current().await;
+    assert!(restored_in_each_timeline(&backup, last).await.contains(&state_of(&source).await.pairs));
+}
+
+/// Only the running follower has the compacted revisions, so a takeover would lose them.
+#[tokio::test]
+async fn a_new_follower_waits_instead_of_causing_a_gap() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let (running, _load) = (Follower::start(&backup, &url, &[]).await, start_load(&source.channel));
+    running.wait_until_current().await;
+    let unsaved = put(&source, "key", "unsaved").await;
+    ctl(&source, &format!("compact {unsaved}")).await;
+    Follower::start(&backup, &url, &[]).await.wait_until_current().await;
+    check_unbroken(&backup, &source.channel, &[unsaved]).await;
+}
+
+/// Restores a revision from each timeline that has it.
+async fn restored_in_each_timeline(backup: &Backup, revision: i64) -> Vec<Vec<KeyValue>> {
+    let mut restored = Vec::new();
+    for (timeline, spans) in (1..).zip(spans(backup).await) {
+        if spans.iter().any(|span| span.contains(&revision)) {
+            let flags = ["--timeline", &timeline.to_string(), "--revision", &revision.to_string()];
+            restored.push(backup.restored_state(&flags).await.pairs);
+        }
+    }
+    restored
+}
