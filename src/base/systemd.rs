@@ -15,14 +15,13 @@ pub(crate) fn notify_ready(socket: &str) -> io::Result<()> {
 /// Sets the status line of `systemctl status`. An empty text removes the line. This never blocks: if the receiver's
 /// queue is full, the update is dropped.
 pub(crate) fn show_status(socket: &str, status: &str) {
-    let sent = UnixDatagram::unbound().and_then(|sender| {
-        sender.set_nonblocking(true)?;
-        // In the `sd_notify` protocol, a line break would start another variable assignment.
-        send(&sender, socket, &format!("STATUS={}", status.replace('\n', " ")))
-    });
-    if let Err(error) = sent {
-        tracing::debug!(%error, "cannot send the status to systemd");
-    }
+    // In the `sd_notify` protocol, a line break would start another variable assignment.
+    send_without_blocking(socket, &format!("STATUS={}", status.replace('\n', " ")));
+}
+
+/// Tells systemd's watchdog that the process is running. This never blocks.
+pub(crate) fn reset_watchdog(socket: &str) {
+    send_without_blocking(socket, "WATCHDOG=1");
 }
 
 /// Returns advice for the operator if `message` reports a read-only file system. With `ProtectSystem=strict`, as in the
@@ -33,6 +32,16 @@ pub(crate) fn read_only_remedy(message: &str) -> Option<&'static str> {
     message.contains(&io::Error::from(Errno::ROFS).to_string()).then_some(
         "if systemd restricts the service, add the directory to ReadWritePaths= in its unit; otherwise check the disk",
     )
+}
+
+fn send_without_blocking(socket: &str, message: &str) {
+    let sent = UnixDatagram::unbound().and_then(|sender| {
+        sender.set_nonblocking(true)?;
+        send(&sender, socket, message)
+    });
+    if let Err(error) = sent {
+        tracing::debug!(%error, "cannot send the status to systemd");
+    }
 }
 
 fn send(sender: &UnixDatagram, socket: &str, message: &str) -> io::Result<()> {

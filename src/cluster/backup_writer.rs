@@ -34,7 +34,7 @@ use crate::base::ids::ClusterId;
 use crate::pipeline::consensus::ConsensusError;
 use crate::state::mvcc::{self, Reader};
 use crate::telemetry::metrics::Metrics;
-pub(crate) use appender::{AppenderParts, Goal, HEARTBEAT_INTERVAL, SAVE_INTERVAL, SegmentAppender};
+pub(crate) use appender::{AppenderParts, Goal, SAVE_INTERVAL, SegmentAppender};
 pub(crate) use host::{BackupHost, MemberHost, ServerHost, uptime};
 pub(crate) use monitor::BackupMonitor;
 pub(crate) use recorder::{BatchStamp, Recorder, RecorderStart};

@@ -18,7 +18,7 @@ use crate::telemetry::metrics::Metrics;
 pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between empty segments while the cluster is idle. They let a restore distinguish a period without writes
 /// from one in which the backup had stopped.
-pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_SEGMENT_BYTES: usize = 8 << 20;
 /// Each retry against a target that rejects writes costs an upload. The delay between retries is therefore the time
 /// since the first rejection divided by this number, up to `MAX_UPLOAD_PAUSE`.

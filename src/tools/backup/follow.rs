@@ -31,11 +31,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::Args;
+use rustix::process::Signal;
 use tokio::runtime::{Builder, Handle};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::backup::Archive;
+use crate::base::systemd;
 use crate::config::{
     AwsVariables, BackupLocation, LogConfig, parse_backup_target, parse_command_time, parse_retention,
 };
@@ -51,12 +54,13 @@ use health::Health;
 
 /// How long a shutdown waits for the last segment. Docker kills a container 10 s after SIGTERM.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
+const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Args)]
 #[command(mut_arg("command_timeout", |flag| flag.help("Time without a response before the next endpoint is tried. Default: 3s")))]
 #[command(mut_arg("max_recv_bytes", |flag| flag.help("Maximum response size. A larger one leaves a gap. 0 means 48 MiB")))]
 pub(super) struct Flags {
-    /// Existing backup directory, or s3://BUCKET/PREFIX.
+    /// s3://BUCKET/PREFIX, or an existing directory. Use one below a mount point, so that a missing mount is noticed.
     #[arg(long, env = TlsArguments::variable("ETCD_BACKUP_TO"), value_name = "URL")]
     to: String,
     /// How long each restore point is kept.
@@ -121,6 +125,7 @@ async fn serve(flags: Flags) -> Result<(), Error> {
     logging::begin(&LogConfig { level: "info".to_owned(), json: true, outputs: Vec::new() })?;
     let connector = Connector::new(flags.connection.clone())?;
     let mut signals = StopSignals::listen().map_err(Error::System)?;
+    prevent_suspension().map_err(Error::System)?;
     let health = Arc::new(Health::new());
     if let Some(address) = &flags.metrics_addr {
         let address = address.strip_prefix("http://").unwrap_or(address);
@@ -142,6 +147,26 @@ async fn serve(flags: Flags) -> Result<(), Error> {
         tracing::warn!("stopping before the newest writes are saved");
     }
     tracing::info!(signal, "stopped");
+    Ok(())
+}
+
+/// Ignores Ctrl-Z, and lets systemd's watchdog kill this process if it freezes. Over TLS, etcd keeps the snapshot of a
+/// frozen client open despite its deadline, so the database would grow until it reaches its quota.
+fn prevent_suspension() -> std::io::Result<()> {
+    let mut suspensions = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
+    tokio::spawn(async move {
+        while suspensions.recv().await.is_some() {
+            tracing::warn!("ignoring SIGTSTP, because a suspended download would make etcd's database grow");
+        }
+    });
+    if let (Ok(socket), Ok(_)) = (std::env::var("NOTIFY_SOCKET"), std::env::var("WATCHDOG_USEC")) {
+        tokio::spawn(async move {
+            loop {
+                systemd::reset_watchdog(&socket);
+                sleep(WATCHDOG_INTERVAL).await;
+            }
+        });
+    }
     Ok(())
 }
 

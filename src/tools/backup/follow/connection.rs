@@ -121,6 +121,10 @@ impl Connection {
         *self.cluster.get().expect("opening a connection has checked a response")
     }
 
+    pub fn max_response_bytes(&self) -> usize {
+        self.client.settings().max_response_bytes
+    }
+
     pub fn check_cluster(&self, header: Option<&ResponseHeader>) -> Result<(), SourceError> {
         let found = header.map_or(0, |header| header.cluster_id);
         let expected = *self.cluster.get_or_init(|| found);
@@ -172,7 +176,7 @@ impl Connection {
         within(self.timeout, attempts).await
     }
 
-    /// Opens a streaming call. The server ends it after `deadline`, even if this process is frozen.
+    /// Opens a streaming call. If this process freezes, etcd ends the call after `deadline`, but only without TLS.
     pub async fn stream(
         &self,
         path: &'static str,

@@ -3,11 +3,14 @@
 
 use std::convert::Infallible;
 use std::fs::File;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::stream;
 use prost::Message;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use super::connection::Connection;
@@ -18,6 +21,7 @@ use crate::tools::snapshot::{DigestCheck, SYNC_BYTES};
 use crate::tools::{temporary, terminal};
 use crate::wire::etcdserverpb::{SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse};
 
+const QUEUED_CHUNKS: usize = 16;
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// The temporary directory may be on etcd's disk. A download leaves this much free for etcd's WAL, plus the size of the
 /// database for a defragmentation.
@@ -40,52 +44,77 @@ impl Download {
         })
     }
 
-    /// Returns the verified snapshot. It blocks on disk writes, so it must run on a thread of its own.
-    pub async fn run(self, feed: &Feed, timeout: Duration) -> Result<File, Error> {
-        let started = Instant::now();
-        let received = tokio::select! {
-            received = self.receive(&feed.connection, timeout) => received,
-            Err(error) = self.watch_growth(&feed.connection) => Err(error),
-            () = feed.closed() => Err(SourceError::WatchEnded.into()),
-            () = sleep(timeout) => Err(Error::SnapshotTimeout(timeout)),
-        };
-        match received {
-            // The server enforces the same deadline, and its error does not name the flag.
-            Err(Error::Source(_)) if started.elapsed() >= timeout => Err(Error::SnapshotTimeout(timeout)),
-            received => received.map(|()| self.file),
-        }
-    }
-
-    async fn receive(&self, connection: &Connection, timeout: Duration) -> Result<(), Error> {
-        let mut responses =
-            connection.stream(SnapshotRequest::PATH, stream::iter([Bytes::new()]), Some(timeout)).await?;
+    /// Returns the verified snapshot. The calling thread writes the file and draws the progress bar, both of which can
+    /// block indefinitely. The stream therefore runs on `runtime`, where it can still be cancelled.
+    pub fn run(self, runtime: &Handle, feed: Arc<Feed>, timeout: Duration) -> Result<File, Error> {
+        let Self { mut file, bytes } = self;
+        let (sender, mut chunks) = mpsc::channel(QUEUED_CHUNKS);
+        let receiving =
+            runtime.spawn(async move { receive_unless_harmful(&feed, sender, bytes, timeout).await });
         let progress =
-            terminal::progress(self.bytes, "downloading a snapshot: {decimal_bytes}/{decimal_total_bytes}");
+            terminal::progress(bytes, "downloading a snapshot: {decimal_bytes}/{decimal_total_bytes}");
         let mut check = DigestCheck::default();
         let mut unsynced = 0;
-        while let Some(message) = responses.message().await.map_err(SourceError::from)? {
-            let response = SnapshotResponse::decode(message).map_err(SourceError::from)?;
-            check.write_data(&response.blob, &mut &self.file).map_err(Error::SnapshotFile)?;
-            progress.inc(response.blob.len() as u64);
-            progress.set_length(progress.position().saturating_add(response.remaining_bytes));
+        while let Some(SnapshotResponse { blob, remaining_bytes, .. }) = chunks.blocking_recv() {
+            check.write_data(&blob, &mut file).map_err(Error::SnapshotFile)?;
+            progress.inc(blob.len() as u64);
+            progress.set_length(progress.position().saturating_add(remaining_bytes));
             // The file need not be durable, but writing it back all at once would stall etcd's fsyncs on the same disk.
-            unsynced += response.blob.len();
+            unsynced += blob.len();
             if unsynced >= SYNC_BYTES {
                 unsynced = 0;
-                self.file.sync_data().map_err(Error::SnapshotFile)?;
+                file.sync_data().map_err(Error::SnapshotFile)?;
             }
         }
-        check.finish().map(drop).ok_or(Error::SnapshotDigest)
+        runtime.block_on(receiving).expect("a panic aborts the process")?;
+        check.finish().map(|_digest| file).ok_or(Error::SnapshotDigest)
     }
+}
 
-    /// Fails before the database's growth can raise a NOSPACE alarm. Older etcd versions do not report their quota.
-    async fn watch_growth(&self, connection: &Connection) -> Result<Infallible, Error> {
-        loop {
-            sleep(STATUS_INTERVAL).await;
-            let StatusResponse { db_size, db_size_quota, .. } = checked_status(connection).await?;
-            if db_size_quota > 0 && db_size >= db_size_quota / 10 * 9 && db_size.unsigned_abs() > self.bytes {
-                return Err(Error::NearQuota);
-            }
+/// Streams the snapshot of a database of `bytes` into `chunks`. Cancels it on a timeout, a stall or dangerous growth.
+async fn receive_unless_harmful(
+    feed: &Feed,
+    chunks: mpsc::Sender<SnapshotResponse>,
+    bytes: u64,
+    timeout: Duration,
+) -> Result<(), Error> {
+    let started = Instant::now();
+    let received = tokio::select! {
+        received = receive(&feed.connection, chunks, timeout) => received.map_err(Error::from),
+        Err(error) = watch_growth(&feed.connection, bytes) => Err(error),
+        () = feed.closed() => Err(SourceError::WatchEnded.into()),
+        () = sleep(timeout) => Err(Error::SnapshotTimeout(timeout)),
+    };
+    match received {
+        // The server has the same deadline, and its error does not name the flag.
+        Err(Error::Source(_)) if started.elapsed() >= timeout => Err(Error::SnapshotTimeout(timeout)),
+        received => received,
+    }
+}
+
+/// Streams a snapshot into `chunks`, until it is complete or the receiver has failed.
+async fn receive(
+    connection: &Connection,
+    chunks: mpsc::Sender<SnapshotResponse>,
+    timeout: Duration,
+) -> Result<(), SourceError> {
+    let mut responses =
+        connection.stream(SnapshotRequest::PATH, stream::iter([Bytes::new()]), Some(timeout)).await?;
+    while let Some(message) = responses.message().await? {
+        if chunks.send(SnapshotResponse::decode(message)?).await.is_err() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Fails before the database's growth can raise a NOSPACE alarm. Older etcd versions do not report their quota.
+async fn watch_growth(connection: &Connection, initial_bytes: u64) -> Result<Infallible, Error> {
+    loop {
+        sleep(STATUS_INTERVAL).await;
+        let StatusResponse { db_size, db_size_quota, .. } = checked_status(connection).await?;
+        if db_size_quota > 0 && db_size >= db_size_quota / 10 * 9 && db_size.unsigned_abs() > initial_bytes {
+            return Err(Error::NearQuota);
         }
     }
 }

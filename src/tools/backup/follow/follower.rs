@@ -120,7 +120,7 @@ impl Follower {
     }
 
     /// Returns the backup's listing once no other process is writing this cluster's newest timeline.
-    fn wait_for_other_writer(&mut self, connection: &Connection) -> Result<Listing, Error> {
+    fn wait_for_other_writer(&mut self, connection: &Arc<Connection>) -> Result<Listing, Error> {
         let mut abandoned = None;
         loop {
             self.context.health.forget_revisions();
@@ -128,14 +128,14 @@ impl Follower {
             let listing = Listing::read(self.context, connection.cluster())?;
             let head = match listing.head {
                 Some(head)
-                    if abandoned.as_ref() != Some(&head.segment.digest) && self.must_wait_for(&head)? =>
+                    if abandoned.as_ref() != Some(&head.segment.digest) && self.must_wait_for(&head) =>
                 {
                     head
                 }
                 _ => return Ok(listing),
             };
             self.appender.record_head(&head.segment);
-            self.report_progress();
+            self.resign();
             let writer = if head.is_by_follower() { "decklog backup follow" } else { "a member" };
             tracing::info!(
                 writer,
@@ -146,15 +146,10 @@ impl Follower {
         }
     }
 
-    fn must_wait_for(&self, head: &Head) -> Result<bool, Error> {
-        // At startup, the head was probably written by this process's predecessor, and a wait could grow the backlog
-        // into a gap. Without a full backup, though, a wait loses nothing, and a takeover could abort another process's
-        // snapshot download.
-        Ok(match (head.is_by_follower(), self.is_starting) {
-            (false, _) => true,
-            (true, true) => self.context.archive.full_backup_before(&head.segment)?.is_none(),
-            (true, false) => head.segment.header.author != self.own_author,
-        })
+    /// A starting process probably finds its predecessor's head. It opens a watch first and waits only before its first
+    /// segment, so that the backlog does not grow into a gap.
+    fn must_wait_for(&self, head: &Head) -> bool {
+        !head.is_by_follower() || (!self.is_starting && head.segment.header.author != self.own_author)
     }
 
     /// Opens a watch, and decides whether it continues the head, follows a gap, or starts a timeline.
@@ -174,10 +169,6 @@ impl Follower {
                         watch: *watch,
                     });
                 }
-                // A starting process has not waited for the head's writer, which may still have the missing revisions.
-                Verdict::Gap(_) if self.is_starting && head.is_advancing(&self.context.archive)? => {
-                    return Err(Error::OtherWriter);
-                }
                 Verdict::Gap(reason) => {
                     tracing::warn!(
                         reason,
@@ -189,7 +180,8 @@ impl Follower {
                 Verdict::Different => tracing::warn!(
                     timeline = head.segment.timeline,
                     last_saved_revision = start.revision,
-                    "the cluster's history differs from the backup, so it was restored, reverted, emptied or cloned"
+                    "the cluster's history differs from the backup, so it was restored, reverted or emptied, \
+                     or the backup of a clone uses the same target"
                 ),
             }
         }
@@ -208,7 +200,7 @@ impl Follower {
         let saved = SavedHistory::read(archive, &head.segment)?;
         let current = runtime.block_on(connection.barrier())?.revision;
         self.catch_ups = self.catch_ups.saturating_add(1);
-        Ok(if runtime.block_on(head.conflicts_with(connection, current))? {
+        Ok(if current < head.segment.header.end.revision {
             Verdict::Different
         } else if head.is_damaged {
             Verdict::Gap("the newest segment is damaged")
@@ -221,7 +213,7 @@ impl Follower {
         })
     }
 
-    /// Makes the next connection wait for the process that has continued the backup.
+    /// Forgets the state of writing, because another process has continued the backup.
     fn resign(&mut self) {
         self.own_author = None;
         self.catch_ups = 0;

@@ -176,7 +176,7 @@ impl Snapshot {
     /// returns the row changes that make the change log agree with the snapshot.
     fn download(
         context: &Context,
-        feed: &Feed,
+        feed: &Arc<Feed>,
         head: Segment,
         last: DownloadRecord,
     ) -> Result<(Self, Vec<TableWrite>), Error> {
@@ -207,7 +207,7 @@ impl Snapshot {
     }
 
     /// Runs the download itself, and updates `record` before and after it.
-    fn fetch(context: &Context, feed: &Feed, record: &mut DownloadRecord) -> Result<Restore, Error> {
+    fn fetch(context: &Context, feed: &Arc<Feed>, record: &mut DownloadRecord) -> Result<Restore, Error> {
         let Context { archive, runtime, health, flags, .. } = context;
         runtime.block_on(feed.catch_up())?;
         let download = runtime.block_on(Download::prepare(&feed.connection))?;
@@ -216,10 +216,10 @@ impl Snapshot {
         health.downloads.inc();
         tracing::info!(endpoint = feed.connection.endpoint, bytes = download.bytes, "downloading a snapshot");
         let started = Instant::now();
-        let file = runtime.block_on(download.run(feed, flags.snapshot_timeout));
+        let file = download.run(runtime, feed.clone(), flags.snapshot_timeout);
         let took = started.elapsed();
         record.time = records::now();
-        // If this process was frozen, the server has still ended the download at its deadline.
+        // A machine that was suspended for an hour must not go without a full backup for ten more.
         record.duration_millis = took.min(flags.snapshot_timeout).as_millis() as u64;
         // The estimate in the earlier record still delays the next download, so this failure need not waste the file.
         if let Err(error) = archive.record_download(record) {

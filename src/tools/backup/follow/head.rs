@@ -1,29 +1,24 @@
 //! Finds the *head*, the newest segment that the backup has for the source cluster, and waits while another process
 //! keeps extending it.
 
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use prost::Message;
-use tonic::Code;
-
 use super::connection::Connection;
-use super::error::SourceError;
 use super::feed::FOLLOWER_MEMBER;
+use super::resume::{SavedHistory, Verdict};
 use super::{Context, Error};
-use crate::backup::records::{self, Effect};
-use crate::backup::{self, Archive, FetchedSegment, ObjectDefect, Segment};
-use crate::net::client;
-use crate::wire::KeyValue;
-use crate::wire::etcdserverpb::RangeRequest;
+use crate::backup::{self, Archive, ObjectDefect, Segment};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Another backup follower counts as stopped once it has had work for this long without saving a segment.
-const FOLLOWER_STALL: Duration = Duration::from_secs(6);
-/// Members that write the backup count as stopped after this long, which lets one take over from another first.
-const MEMBER_STALL: Duration = Duration::from_secs(20);
-/// The writer of an idle cluster's backup counts as stopped after this long. It saves a segment every minute.
-const IDLE_STALL: Duration = Duration::from_secs(90);
+/// A backup follower saves a segment every 3 s even without writes, so it counts as stopped after this long.
+pub(super) const FOLLOWER_STALL: Duration = Duration::from_secs(6);
+/// Members save a segment at least every minute, so they count as no longer writing the backup after this long.
+const MEMBER_STALL: Duration = Duration::from_secs(75);
+/// How often a waiting process compares new segments with its cluster. Their writer may be following a clone, which
+/// has the same cluster ID.
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(15);
 /// A timeline is continued only if at most this many segments at its end are damaged.
 const MAX_DAMAGED: u64 = 4;
 
@@ -39,8 +34,6 @@ pub(super) struct Head {
     pub segment: Segment,
     /// Whether the timeline's newest segment is damaged, so that it can be continued only after a gap.
     pub is_damaged: bool,
-    /// The last put in the newest segment that has entries, if there is one and it can be read.
-    last_put: Option<KeyValue>,
 }
 
 impl Listing {
@@ -85,77 +78,51 @@ impl Head {
         self.segment.header.author.is_some_and(|author| author.member == FOLLOWER_MEMBER)
     }
 
-    /// Checks whether the cluster provably has another history than this timeline, as a restored or cloned etcd with the
-    /// same cluster ID has. `current` must come from a linearizable read that started after the head was read.
-    pub async fn conflicts_with(&self, connection: &Connection, current: i64) -> Result<bool, SourceError> {
-        if current < self.segment.header.end.revision {
-            return Ok(true);
-        }
-        let Some(put) = &self.last_put else { return Ok(false) };
-        let request = RangeRequest {
-            key: put.key.clone(),
-            revision: put.mod_revision,
-            serializable: true,
-            ..RangeRequest::default()
-        };
-        match connection.call(request).await {
-            Ok(response) => Ok(response.kvs != [put.into()]),
-            // The revision is compacted, which proves nothing.
-            Err(SourceError::Client(client::Error::Refused(status))) if status.code() == Code::OutOfRange => {
-                Ok(false)
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Waits for as long as a busy writer needs for its next segment, and returns whether one has appeared.
-    pub fn is_advancing(&self, archive: &Archive) -> Result<bool, backup::Error> {
-        let started = Instant::now();
-        while !archive.has_segment(self.segment.timeline, self.segment.number + 1)? {
-            if started.elapsed() >= FOLLOWER_STALL {
-                return Ok(false);
-            }
-            thread::park_timeout(POLL_INTERVAL);
-        }
-        Ok(true)
-    }
-
-    /// Follows the segments that another process writes, and reports their freshness as this process's health. Returns
+    /// Follows the segments that another process writes, and is ready for as long as they are current. Returns
     /// the newest segment once that process has stopped, or has turned out to back up another history.
     pub fn wait_until_abandoned(
         mut self,
         context: &Context,
-        connection: &Connection,
+        connection: &Arc<Connection>,
     ) -> Result<Segment, Error> {
         let Context { archive, health, runtime, .. } = context;
         let mut advanced_at = Instant::now();
-        let mut complete_at = advanced_at;
+        let mut stalled_for = Duration::ZERO;
+        let mut next_comparison = advanced_at + POLL_INTERVAL;
+        let mut compared_revision = None;
         let mut run_with_full_backup = None;
         loop {
             context.check_running()?;
             let head = &self.segment;
+            let revision = head.header.end.revision;
+            // The read starts after the segment was written, so the same history cannot have a lower revision.
             let barrier = runtime.block_on(connection.barrier())?;
-            if runtime.block_on(self.conflicts_with(connection, barrier.revision))? {
+            let max_stall = if self.is_by_follower() { FOLLOWER_STALL } else { MEMBER_STALL };
+            if barrier.revision < revision || stalled_for >= max_stall {
                 return Ok(self.segment);
             }
-            // The value may be large, so compare it only once.
-            self.last_put = None;
+            // Compare only a segment that has just appeared, so that etcd has few later revisions to send.
+            if stalled_for.is_zero()
+                && compared_revision != Some(revision)
+                && Instant::now() >= next_comparison
+            {
+                let saved = SavedHistory::read(archive, head)?;
+                if let Verdict::Different = runtime.block_on(saved.compare(connection, barrier.revision))? {
+                    return Ok(self.segment);
+                }
+                compared_revision = Some(revision);
+                next_comparison = Instant::now() + COMPARISON_INTERVAL;
+            }
             if run_with_full_backup != Some(head.header.run) {
                 run_with_full_backup = archive.full_backup_before(head)?.map(|found| found.header.run);
             }
-            let restorable = run_with_full_backup.map(|_| head.header.end.revision);
-            health.set_restorable(restorable);
+            health.set_restorable(run_with_full_backup.map(|_| revision));
             health.add_barrier(barrier);
-            if restorable == Some(barrier.revision) {
-                complete_at = Instant::now();
-            }
-            let max_stall = if self.is_by_follower() { FOLLOWER_STALL } else { MEMBER_STALL };
-            if complete_at.max(advanced_at).elapsed() >= max_stall || advanced_at.elapsed() >= IDLE_STALL {
-                return Ok(self.segment);
-            }
             thread::park_timeout(POLL_INTERVAL);
+            // Measure before the poll, so that a slow target or a pause of this process does not count as a stall.
+            stalled_for = advanced_at.elapsed();
             if let Some(newer) = self.read_newer(archive)? {
-                (self, advanced_at) = (newer, Instant::now());
+                (self, advanced_at, stalled_for) = (newer, Instant::now(), Duration::ZERO);
             }
         }
     }
@@ -171,12 +138,10 @@ impl Head {
 
     fn read(archive: &Archive, timeline: u64, newest: u64) -> Result<Option<Self>, backup::Error> {
         for number in (newest.saturating_sub(MAX_DAMAGED)..=newest).rev() {
-            match archive.fetch_segment(timeline, number) {
-                Ok(fetched) => {
-                    let segment = Segment { number: newest, ..fetched.segment.clone() };
-                    let last_put =
-                        last_put(archive, fetched).or_else(|error| error.into_defect().map(|_| None))?;
-                    return Ok(Some(Self { segment, is_damaged: number < newest, last_put }));
+            match archive.segment(timeline, number) {
+                Ok(segment) => {
+                    let segment = Segment { number: newest, ..segment };
+                    return Ok(Some(Self { segment, is_damaged: number < newest }));
                 }
                 Err(
                     error @ backup::Error::Unusable {
@@ -191,19 +156,4 @@ impl Head {
         }
         Ok(None)
     }
-}
-
-/// Returns the last put in a segment or, if that segment is empty, in the last one with entries since the latest gap.
-fn last_put(archive: &Archive, mut fetched: FetchedSegment) -> Result<Option<KeyValue>, backup::Error> {
-    let Segment { timeline, header, .. } = &fetched.segment;
-    if let Some(number) = header.entries_in.filter(|number| *number >= header.run) {
-        fetched = archive.fetch_segment(*timeline, number)?;
-    }
-    let entries = archive.unpack(fetched)?.1.into_iter().rev();
-    let mut effects = entries
-        .flat_map(|(_, mut effects)| std::iter::from_fn(move || records::take_effect(&mut effects).ok()));
-    Ok(effects.find_map(|effect| match effect {
-        Effect::Change(change) if !change.tombstone => KeyValue::decode(&*change.pair).ok(),
-        _ => None,
-    }))
 }

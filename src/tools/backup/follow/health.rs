@@ -138,7 +138,10 @@ impl Health {
             state.unsaved.iter().take_while(|barrier| Some(barrier.revision) <= state.restorable).count();
         if let Some(newest) = state.unsaved.drain(..saved).next_back() {
             state.current_at = Some(newest.started);
-            self.writer_metrics.internal().backup_last_save.set(newest.time / 1_000_000);
+            // A waiting process has not seen every saved write, so it must not silence the alert on this metric.
+            if self.writing.get() == 1 {
+                self.writer_metrics.internal().backup_last_save.set(newest.time / 1_000_000);
+            }
         }
     }
 

@@ -24,6 +24,8 @@ use crate::wire::{EncodedEvent, EventType, KeyValue};
 pub(super) const MAX_BACKLOG: i64 = 10_000;
 /// A batch takes no further responses once it has this many revisions.
 const BATCH_REVISIONS: usize = 1000;
+/// An event counts as at least this many bytes towards `--max-recv-bytes`, because even a tiny one needs memory.
+const MIN_EVENT_BYTES: usize = 100;
 
 pub(super) struct KeyWatch {
     connection: Arc<Connection>,
@@ -102,6 +104,9 @@ impl KeyWatch {
             return Err(SourceError::Cancelled(response.cancel_reason));
         }
         self.connection.check_cluster(response.header.as_ref())?;
+        if response.events.len() > self.connection.max_response_bytes() / MIN_EVENT_BYTES {
+            return Err(SourceError::TooLarge);
+        }
         response.events.into_iter().try_for_each(|event| self.add(&event))
     }
 

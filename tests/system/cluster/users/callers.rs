@@ -1,5 +1,6 @@
 //! Compares authorization with etcd's, for every call by every kind of caller, over gRPC and the JSON gateway.
-//! docs/users.md has the resulting table. Each caller gets new servers, because the calls that it is allowed to make
+//! docs/internals/compatibility.md has the resulting table.
+//! Each caller gets new servers, because the calls that it is allowed to make
 //! change their state.
 
 use std::collections::BTreeSet;

@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use super::{Follower, Resumption};
 use crate::backup::{self, Segment};
-use crate::cluster::backup_writer::{
-    self, Continuation, Goal, HEARTBEAT_INTERVAL, SAVE_INTERVAL, TICK, uptime,
-};
+use crate::cluster::backup_writer::{self, Continuation, Goal, SAVE_INTERVAL, TICK, uptime};
 use crate::tools::backup::follow::connection::Connection;
 use crate::tools::backup::follow::error::{Error, SourceError};
 use crate::tools::backup::follow::feed::Feed;
+use crate::tools::backup::follow::head::FOLLOWER_STALL;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -51,7 +50,6 @@ impl Follower {
         let task = context.runtime.spawn(feed.clone().run(watch, context.health.clone()));
         let mut session =
             Session { follower: self, feed: feed.clone(), continuation, saved_at: None, is_in_doubt: false };
-        context.health.writing.set(1);
         let result = session.run();
         context.health.writing.set(0);
         feed.close();
@@ -64,6 +62,11 @@ impl Follower {
 impl Session<'_> {
     /// Returns `Ok` once the watch has ended or the process is stopping.
     fn run(&mut self) -> Result<(), Error> {
+        // Never displace a running writer. That would cancel its download, and if this process follows a clone of the
+        // cluster, the clone's writes would enter the original's timeline.
+        if self.follower.is_starting && self.continuation.previous().is_some() {
+            self.follower.appender.not_before = uptime() + FOLLOWER_STALL;
+        }
         while !self.feed.is_closed() && self.follower.context.check_running().is_ok() {
             if uptime() >= self.follower.appender.not_before
                 && let Err(error) = self.step()
@@ -71,6 +74,9 @@ impl Session<'_> {
                 self.handle_failure(error)?;
             }
             self.follower.appender.recorder.wait_for_entries(TICK);
+        }
+        if self.follower.is_starting {
+            return Ok(());
         }
         // The source may be lost for good, so save what has arrived. At shutdown, first fetch the remaining writes.
         let goal = self.follower.appender.confirmed_goal();
@@ -135,6 +141,7 @@ impl Session<'_> {
         let Some((head, saved_at)) = self.continuation.head().zip(self.saved_at) else {
             let head = self.save_current()?;
             self.follower.report_progress();
+            self.follower.context.health.writing.set(1);
             let endpoint = &self.feed.connection.endpoint;
             tracing::info!(
                 endpoint,
@@ -144,10 +151,8 @@ impl Session<'_> {
             );
             return Ok(head);
         };
-        // While there is no full backup, waiting processes expect segments as a sign of life even without writes.
-        let idle_interval =
-            if appender.monitor.lacks_full_backup() { SAVE_INTERVAL } else { HEARTBEAT_INTERVAL };
-        match appender.due_goal(uptime().saturating_sub(saved_at), idle_interval)? {
+        // Waiting processes expect segments as a sign of life, so empty ones are saved as often as others.
+        match appender.due_goal(uptime().saturating_sub(saved_at), SAVE_INTERVAL)? {
             Some(goal) => self.save(goal),
             None if self.is_in_doubt => self.save_current(),
             None => Ok(head.clone()),
