@@ -12,6 +12,8 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use nix::sys::signal::{SigEvent, SigevNotify, Signal};
+use nix::sys::timer::{Expiration, Timer, TimerSetTimeFlags};
 use rustix::fs::{
     Advice, AtFlags, CWD, FallocateFlags, IFlags, MemfdFlags, OFlags, StatxAttributes, StatxFlags,
     ioctl_getflags, ioctl_setflags,
@@ -152,4 +154,14 @@ pub fn ignores_signal(number: i32) -> bool {
     let mask =
         status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
     mask.is_some_and(|mask| mask & (1 << (number - 1)) != 0)
+}
+
+/// Runs `work`, and makes the kernel kill this process if that takes longer than `limit`. Unlike a timeout within the
+/// process, this also works while the process is stopped.
+pub fn with_kill_timer(limit: std::time::Duration, work: impl FnOnce()) -> io::Result<()> {
+    let kill = SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGKILL, si_value: 0 });
+    let mut timer = Timer::new(nix::time::ClockId::CLOCK_MONOTONIC, kill)?;
+    timer.set(Expiration::OneShot(limit.into()), TimerSetTimeFlags::empty())?;
+    work();
+    Ok(())
 }

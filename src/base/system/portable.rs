@@ -149,3 +149,7 @@ pub fn ignores_signal(number: i32) -> bool {
     shell.args(["-c", &script]).env_clear().stdin(Stdio::null());
     shell.output().is_ok_and(|output| output.status.success())
 }
+
+pub fn with_kill_timer(_limit: std::time::Duration, _work: impl FnOnce()) -> io::Result<()> {
+    Err(ErrorKind::Unsupported.into())
+}

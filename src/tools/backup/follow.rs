@@ -4,6 +4,7 @@
 //!
 //! - `follower` is the main loop. For each `connection`, it finds the `head` of the backup, asks `resume` whether the
 //!   source still has that history, and then writes segments.
+//! - `waiting` polls the backup while another process writes it.
 //! - `feed` records the revisions from a `watch`, with the TTLs of their `leases`.
 //! - `full_backup` turns a `download` of a snapshot into a full backup.
 //! - `health` reports whether the backup is current.
@@ -22,6 +23,7 @@ mod health;
 mod host;
 mod leases;
 mod resume;
+mod waiting;
 mod watch;
 
 use std::path::PathBuf;
@@ -143,15 +145,15 @@ async fn serve(flags: Flags) -> Result<(), Error> {
         signal = signals.wait() => signal,
     };
     context.is_stopping.store(true, Ordering::Relaxed);
-    if context.health.writing.get() == 1 && timeout(SHUTDOWN_TIMEOUT, ended).await.is_err() {
-        tracing::warn!("stopping before the newest writes are saved");
+    if timeout(SHUTDOWN_TIMEOUT, ended).await.is_err() {
+        tracing::warn!("stopping although the newest writes may not be saved");
     }
     tracing::info!(signal, "stopped");
     Ok(())
 }
 
-/// Ignores Ctrl-Z, and lets systemd's watchdog kill this process if it freezes. Over TLS, etcd keeps the snapshot of a
-/// frozen client open despite its deadline, so the database would grow until it reaches its quota.
+/// Ignores Ctrl-Z, and lets systemd's watchdog kill this process if it freezes. etcd's database keeps growing for as
+/// long as a frozen client holds a snapshot open.
 fn prevent_suspension() -> std::io::Result<()> {
     let mut suspensions = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
     tokio::spawn(async move {

@@ -43,6 +43,7 @@ pub(super) struct Connector {
 
 pub(super) struct Connection {
     pub endpoint: String,
+    pub is_tls: bool,
     /// How long a call may take before the member counts as stalled.
     pub timeout: Duration,
     channel: Channel,
@@ -101,10 +102,12 @@ impl Connector {
         let mut options = client.settings().channel.clone();
         // A snapshot or watch that is read slowly must not use up the connection's window, and block the other calls.
         options.stream_window_bytes = ChannelOptions::CONNECTION_WINDOW_BYTES / 4;
+        let target = options.target(endpoint)?;
         let mut connection = Connection {
             endpoint: endpoint.to_owned(),
+            is_tls: target.is_secure(),
             timeout: self.arguments.access.command_timeout.unwrap_or(DEFAULT_TIMEOUT),
-            channel: options.connect(&options.target(endpoint)?).await.map_err(SourceError::Unreachable)?,
+            channel: options.connect(&target).await.map_err(SourceError::Unreachable)?,
             client,
             token: Mutex::default(),
             cluster: self.cluster.clone(),

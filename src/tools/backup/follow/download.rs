@@ -4,23 +4,27 @@
 use std::convert::Infallible;
 use std::fs::File;
 use std::sync::Arc;
+use std::thread::Builder;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::stream;
 use prost::Message;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
 use super::connection::Connection;
 use super::error::{Error, SourceError};
 use super::feed::Feed;
+use crate::base::system;
 use crate::net::client::StreamedCall;
 use crate::tools::snapshot::{DigestCheck, SYNC_BYTES};
 use crate::tools::{temporary, terminal};
 use crate::wire::etcdserverpb::{SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse};
 
+/// A process that has not cancelled a download this long after its timeout counts as frozen.
+const KILL_DELAY: Duration = Duration::from_secs(5);
 const QUEUED_CHUNKS: usize = 16;
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// The temporary directory may be on etcd's disk. A download leaves this much free for etcd's WAL, plus the size of the
@@ -78,6 +82,9 @@ async fn receive_unless_harmful(
     bytes: u64,
     timeout: Duration,
 ) -> Result<(), Error> {
+    // Over TLS, etcd ignores the deadline of a client that has stopped reading, and its database grows until NOSPACE.
+    // A frozen process cannot close its connection, so the kernel must do that by killing it.
+    let _disarm = feed.connection.is_tls.then(|| kill_unless_dropped(timeout + KILL_DELAY)).transpose()?;
     let started = Instant::now();
     let received = tokio::select! {
         received = receive(&feed.connection, chunks, timeout) => received.map_err(Error::from),
@@ -90,6 +97,18 @@ async fn receive_unless_harmful(
         Err(Error::Source(_)) if started.elapsed() >= timeout => Err(Error::SnapshotTimeout(timeout)),
         received => received,
     }
+}
+
+/// Kills this process after `delay`, unless the returned value is dropped first. The timer has a thread of its own,
+/// because it cannot move between threads as a task may.
+fn kill_unless_dropped(delay: Duration) -> Result<oneshot::Sender<()>, Error> {
+    let (disarm, disarmed) = oneshot::channel();
+    let wait = move || {
+        if let Err(error) = system::with_kill_timer(delay, || disarmed.blocking_recv().unwrap_or_default()) {
+            tracing::warn!(%error, "cannot limit the download if this process freezes");
+        }
+    };
+    Builder::new().name("backup-deadline".to_owned()).spawn(wait).map(|_| disarm).map_err(Error::System)
 }
 
 /// Streams a snapshot into `chunks`, until it is complete or the receiver has failed.

@@ -14,6 +14,7 @@ use super::full_backup::FullBackups;
 use super::head::{Head, Listing};
 use super::host::ClientHost;
 use super::resume::{SavedHistory, Verdict};
+use super::waiting::{self, WaitOutcome};
 use super::watch::KeyWatch;
 use super::{Context, Error};
 use crate::backup::{RestorePoint, SegmentAuthor};
@@ -121,17 +122,20 @@ impl Follower {
 
     /// Returns the backup's listing once no other process is writing this cluster's newest timeline.
     fn wait_for_other_writer(&mut self, connection: &Arc<Connection>) -> Result<Listing, Error> {
-        let mut abandoned = None;
+        let mut outcome = None;
         loop {
             self.context.health.forget_revisions();
             self.appender.check_mounted()?;
             let listing = Listing::read(self.context, connection.cluster())?;
-            let head = match listing.head {
-                Some(head)
-                    if abandoned.as_ref() != Some(&head.segment.digest) && self.must_wait_for(&head) =>
-                {
-                    head
+            let head = match (&listing.head, outcome) {
+                (Some(head), Some(WaitOutcome::Foreign(timeline))) if timeline == head.segment.timeline => {
+                    warn_about_other_history(head);
+                    return Ok(Listing { head: None, ..listing });
                 }
+                (Some(head), Some(WaitOutcome::Stopped(digest))) if digest == head.segment.digest => {
+                    return Ok(listing);
+                }
+                (Some(head), _) if self.must_wait_for(head) => head.clone(),
                 _ => return Ok(listing),
             };
             self.appender.record_head(&head.segment);
@@ -142,7 +146,7 @@ impl Follower {
                 timeline = head.segment.timeline,
                 "waiting while another process writes the backup"
             );
-            abandoned = Some(head.wait_until_abandoned(self.context, connection)?.digest);
+            outcome = Some(waiting::wait(self.context, connection, head)?);
         }
     }
 
@@ -177,12 +181,7 @@ impl Follower {
                     );
                     continuation = Continuation::AfterGap(head.segment);
                 }
-                Verdict::Different => tracing::warn!(
-                    timeline = head.segment.timeline,
-                    last_saved_revision = start.revision,
-                    "the cluster's history differs from the backup, so it was restored, reverted or emptied, \
-                     or the backup of a clone uses the same target"
-                ),
+                Verdict::Different => warn_about_other_history(&head),
             }
         }
         let revision = runtime.block_on(connection.barrier())?.revision;
@@ -232,4 +231,13 @@ impl Follower {
             process::notify_ready(std::env::var("NOTIFY_SOCKET").ok().as_deref());
         }
     }
+}
+
+fn warn_about_other_history(head: &Head) {
+    tracing::warn!(
+        timeline = head.segment.timeline,
+        last_saved_revision = head.segment.header.end.revision,
+        "the cluster's history differs from the backup, so it was restored, reverted or emptied, or the backup of a \
+         clone uses the same target"
+    );
 }

@@ -68,6 +68,12 @@ impl SavedHistory {
         Ok(history)
     }
 
+    /// Keeps only the revisions after `revision`.
+    pub fn after(mut self, revision: i64) -> Self {
+        self.revisions.retain(|saved, _| *saved > revision);
+        self
+    }
+
     /// Compares this history with that of the cluster, whose revision is `current` and not below the saved one.
     pub async fn compare(&self, connection: &Arc<Connection>, current: i64) -> Result<Verdict, SourceError> {
         let backlog = current.saturating_sub(self.end);

@@ -5,13 +5,15 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::sleep;
+
 use super::{Follower, Resumption};
 use crate::backup::{self, Segment};
 use crate::cluster::backup_writer::{self, Continuation, Goal, SAVE_INTERVAL, TICK, uptime};
 use crate::tools::backup::follow::connection::Connection;
 use crate::tools::backup::follow::error::{Error, SourceError};
 use crate::tools::backup::follow::feed::Feed;
-use crate::tools::backup::follow::head::FOLLOWER_STALL;
+use crate::tools::backup::follow::waiting::FOLLOWER_STALL;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -65,7 +67,7 @@ impl Session<'_> {
         // Never displace a running writer. That would cancel its download, and if this process follows a clone of the
         // cluster, the clone's writes would enter the original's timeline.
         if self.follower.is_starting && self.continuation.previous().is_some() {
-            self.follower.appender.not_before = uptime() + FOLLOWER_STALL;
+            self.follower.context.runtime.block_on(async { sleep(FOLLOWER_STALL).await });
         }
         while !self.feed.is_closed() && self.follower.context.check_running().is_ok() {
             if uptime() >= self.follower.appender.not_before
@@ -74,9 +76,6 @@ impl Session<'_> {
                 self.handle_failure(error)?;
             }
             self.follower.appender.recorder.wait_for_entries(TICK);
-        }
-        if self.follower.is_starting {
-            return Ok(());
         }
         // The source may be lost for good, so save what has arrived. At shutdown, first fetch the remaining writes.
         let goal = self.follower.appender.confirmed_goal();
@@ -140,7 +139,6 @@ impl Session<'_> {
         let appender = &self.follower.appender;
         let Some((head, saved_at)) = self.continuation.head().zip(self.saved_at) else {
             let head = self.save_current()?;
-            self.follower.report_progress();
             self.follower.context.health.writing.set(1);
             let endpoint = &self.feed.connection.endpoint;
             tracing::info!(
@@ -177,6 +175,7 @@ impl Session<'_> {
         self.saved_at = Some(started);
         self.continuation = Continuation::Unbroken(head.clone());
         self.follower.own_author = head.header.author;
+        self.follower.report_progress();
         Ok(head)
     }
 

@@ -1,0 +1,110 @@
+//! Waits while another process writes this cluster's newest timeline. That process may be following a clone or a
+//! restored copy with the same cluster ID. Taking over its timeline would mix two histories, so the waiting process
+//! keeps checking that the segments describe its own cluster.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::connection::{Barrier, Connection};
+use super::head::Head;
+use super::resume::{SavedHistory, Verdict};
+use super::{Context, Error};
+use crate::cluster::backup_writer::uptime;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A backup follower saves a segment every 3 s even without writes, so it counts as stopped after this long.
+pub(super) const FOLLOWER_STALL: Duration = Duration::from_secs(6);
+/// Members save a segment at least every minute, so they count as no longer writing the backup after this long.
+const MEMBER_STALL: Duration = Duration::from_secs(75);
+/// How often the revisions in new segments are compared with the cluster.
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(15);
+/// A writer is *behind* once this many new segments have failed to reach a revision that the cluster had before them.
+/// One such segment is normal, because its upload may have started earlier.
+const MAX_MISSES: u32 = 2;
+/// How long a running writer may be behind, as after an outage of the target, before its timeline counts as another
+/// cluster's.
+const MAX_LAG: Duration = Duration::from_secs(60);
+
+pub(super) enum WaitOutcome {
+    /// The writer has stopped after the segment with this digest.
+    Stopped(String),
+    /// The timeline with this number does not follow this process's cluster, which needs a new one.
+    Foreign(u64),
+}
+
+/// Follows the segments after `head` until their writer stops or turns out to back up another history. This process is
+/// ready for as long as those segments are current.
+pub(super) fn wait(
+    context: &Context,
+    connection: &Arc<Connection>,
+    mut head: Head,
+) -> Result<WaitOutcome, Error> {
+    let Context { archive, health, runtime, .. } = context;
+    let foreign = WaitOutcome::Foreign(head.segment.timeline);
+    let mut lag = Lag { awaited: runtime.block_on(connection.barrier())?, misses: 0 };
+    let mut advanced_at = Instant::now();
+    let mut next_comparison = advanced_at;
+    let mut compared_revision = 0;
+    let mut run_with_full_backup = None;
+    loop {
+        context.check_running()?;
+        // Measure before the poll, so that a slow target or a pause of this process does not count as a stall.
+        let stalled_for = advanced_at.elapsed();
+        let has_advanced = head.advance(archive)?;
+        let revision = head.segment.header.end.revision;
+        // The read starts after the segment was written, so the same history cannot have a lower revision.
+        let barrier = runtime.block_on(connection.barrier())?;
+        if barrier.revision < revision {
+            return Ok(foreign);
+        }
+        let max_stall = if head.is_by_follower() { FOLLOWER_STALL } else { MEMBER_STALL };
+        if has_advanced {
+            advanced_at = Instant::now();
+            lag.add_segment(revision, barrier);
+        } else if stalled_for >= max_stall {
+            return Ok(if lag.is_behind() { foreign } else { WaitOutcome::Stopped(head.segment.digest) });
+        }
+        if lag.is_behind() && uptime() >= lag.awaited.started + MAX_LAG {
+            return Ok(foreign);
+        }
+        // Compare only a segment that has just appeared, so that etcd has few later revisions to send.
+        if has_advanced && revision > compared_revision && advanced_at >= next_comparison {
+            let saved = SavedHistory::read(archive, &head.segment)?.after(compared_revision);
+            if let Verdict::Different = runtime.block_on(saved.compare(connection, barrier.revision))? {
+                return Ok(foreign);
+            }
+            compared_revision = revision;
+            next_comparison = Instant::now() + COMPARISON_INTERVAL;
+        }
+        if run_with_full_backup != Some(head.segment.header.run) {
+            run_with_full_backup = archive.full_backup_before(&head.segment)?.map(|found| found.header.run);
+        }
+        health.set_restorable(run_with_full_backup.map(|_| revision));
+        health.add_barrier(barrier);
+        thread::park_timeout(POLL_INTERVAL);
+    }
+}
+
+/// Tracks whether another process's segments keep up with this process's cluster.
+struct Lag {
+    /// A linearizable read whose revision the next segment should reach.
+    awaited: Barrier,
+    /// The number of segments since that read that have not reached its revision.
+    misses: u32,
+}
+
+impl Lag {
+    /// Notes a new segment that ends at `revision`. `barrier` is the first linearizable read after it.
+    fn add_segment(&mut self, revision: i64, barrier: Barrier) {
+        if revision >= self.awaited.revision {
+            *self = Self { awaited: barrier, misses: 0 };
+        } else {
+            self.misses += 1;
+        }
+    }
+
+    fn is_behind(&self) -> bool {
+        self.misses >= MAX_MISSES
+    }
+}
