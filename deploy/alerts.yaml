@@ -142,13 +142,14 @@ groups:
           summary: "Some restore points from the last hour are missing. Check the logs on {{ $labels.instance }}."
       - alert: DecklogBackupIsStale
         # Only `decklog backup follow` exports the second metric. The ranges include followers that are down or keep crashing.
+        # Without abs(), one follower with a fast clock would silence the alert.
         expr: >-
-          time() - max by (job) (last_over_time(decklog_backup_last_save_timestamp_seconds[1d])
+          min by (job) (abs(time() - last_over_time(decklog_backup_last_save_timestamp_seconds[1d]))
           and on (job, instance) last_over_time(decklog_backup_follower_writing[1d])) > 120
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "No backup follower in {{ $labels.job }} has a recent restore point. Check their logs."
+          summary: "No backup follower in {{ $labels.job }} has a recent restore point. Check their logs and clocks."
       - alert: DecklogBackupFollowerIsDown
         # Only the job's name identifies a follower that has never started, or has been down for over a day.
         expr: >-

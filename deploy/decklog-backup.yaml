@@ -39,10 +39,13 @@ spec:
       readinessProbe:
         httpGet: { host: 127.0.0.1, port: metrics, path: /readyz }
         timeoutSeconds: 5
+      # If the process freezes during a download, etcd's database grows until the connection is closed.
       livenessProbe:
         httpGet: { host: 127.0.0.1, port: metrics, path: /livez }
-        timeoutSeconds: 10
-        failureThreshold: 12
+        periodSeconds: 5
+        timeoutSeconds: 5
+        failureThreshold: 3
+        terminationGracePeriodSeconds: 1
       securityContext:
         # Only root can read kubeadm's keys.
         runAsUser: 0

@@ -68,15 +68,16 @@ on 1 bash -c '(($(</proc/$(pidof decklog)/oom_score_adj) > $(</proc/$(pidof etcd
   die "the kernel would not kill the follower before etcd"
 say "three followers of etcd $etcd_version are ready, and that of node $writer writes"
 
-stopped=$writer
-on "$stopped" mv "$manifest" /root
-wait_for 120 on "$stopped" bash -c '! pidof decklog'
+frozen=$(on "$writer" pidof decklog)
+on "$writer" kill -STOP "$frozen"
+wait_for 60 on "$writer" test ! -e "/proc/$frozen"
+say "the writer was frozen, and the kubelet has killed it"
 create_shop
 wait_for_backup
-on "$stopped" mv /root/decklog-backup.yaml "$manifest"
 followers_are_ready
+wait_for 60 find_writer
 run abc 'curl -sS http://127.0.0.1:2390/metrics | grep ^decklog_backup_gaps_total' '... 0'
-say "another follower has taken over without a gap"
+say "the backup has continued without a gap"
 
 # A time is refused if the follower was behind near it, so this looks for one that is not.
 choose_time() {

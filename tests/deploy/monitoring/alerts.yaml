@@ -148,7 +148,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="DecklogHasNoLeader", instance="d"}', value: 1 }
           - { labels: '{alertname="DecklogMemberIsLost", instance="a"}', value: 1 }
-  - name: healthy backup followers, of which one has lost its etcd, and an idle member raise no alert
+  - name: healthy backup followers, of which one waits, and an idle member raise no alert
     interval: 1m
     input_series:
       - { series: 'up{job="decklog-backup", instance="a"}', values: 1x17 0 0 1 }
@@ -173,6 +173,8 @@ tests:
       - { series: 'decklog_backup_last_save_timestamp_seconds{job="stalled"}', values: 0+60x9 540x10 }
       - { series: 'decklog_backup_follower_writing{job="crash loop"}', values: _x10 1 stale 1 stale 1 stale 1 stale 1 stale 1 }
       - { series: 'decklog_backup_last_save_timestamp_seconds{job="crash loop"}', values: _x10 0 stale 0 stale 0 stale 0 stale 0 stale 0 }
+      - { series: 'decklog_backup_follower_writing{job="stalled", instance="fast clock"}', values: 0x20 }
+      - { series: 'decklog_backup_last_save_timestamp_seconds{job="stalled", instance="fast clock"}', values: 86400x20 }
       - { series: 'up{job="dead"}', values: 1 0x19 }
       - { series: 'decklog_backup_follower_writing{job="dead"}', values: 1 stale }
       - { series: 'decklog_backup_last_save_timestamp_seconds{job="dead"}', values: 0 stale }

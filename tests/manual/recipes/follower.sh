@@ -34,6 +34,13 @@ scenario_backup_follower() {
   run b 'decklog open restored.db -- decklog ctl get /shop/colour' $'.../shop/colour\ngreen'
   printf 'backup-etcd.md: %s\n' 'Run it on kubeadm' 'Restore a deleted namespace' 'Recover the whole cluster' >>"$work/followed"
 
+  # A running follower resets the watchdog, and a frozen one is replaced.
+  run a 'show() { systemctl show --value --property "$1" decklog-backup; } && pid=$(show MainPID) && reset=$(show WatchdogTimestamp) &&
+    while [[ $(show WatchdogTimestamp) == "$reset" ]]; do sleep 0.5; done && [[ $(show MainPID) == "$pid" ]]'
+  run a 'systemctl kill --signal STOP decklog-backup'
+  paint red
+  wait_for_backup
+
   run a 'apt install --reinstall ./decklog_*.deb' '...systemctl restart decklog-backup...'
   run a 'apt remove decklog' ...
   run a '! pidof decklog && ! find /etc/systemd -name decklog-backup.service | grep .'
