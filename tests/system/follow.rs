@@ -119,7 +119,8 @@ impl Follower {
         assert!(found.await.is_some(), "{path}: {:?}", http_client::get(self.metrics_port, path));
     }
 
-    /// Waits until the follower claims that all writes acknowledged before this call can be restored.
+    /// Waits until the follower claims that all writes acknowledged before this call can be restored. It does so
+    /// only while it is the writer.
     async fn wait_until_current(&self) {
         let start = SystemTime::UNIX_EPOCH.elapsed().expect("the clock is set").as_secs_f64();
         let saved =

@@ -2,19 +2,24 @@
 //! download must end, and no fault may cause a series of them.
 
 use std::fs;
+use std::os::unix::process::ExitStatusExt;
 use std::time::Instant;
 
 use rand::RngCore;
 
 use super::{
-    DOWNLOAD_LIMIT, DOWNLOADS, Route, calls, check_unbroken, etcd_and_target, start_load, sum_for_method,
+    DOWNLOAD_LIMIT, DOWNLOADS, Follower, Route, calls, check_unbroken, empty_target, etcd, etcd_and_target,
+    start_load, sum_for_method, tls_flags, with_client_certificates,
 };
 use crate::cluster::backup::outages::FAILURES;
 use crate::cluster::backup::{Backup, put};
 use crate::cluster::network::Link;
+use crate::support::bad_disk;
+use crate::support::libraries::library_or_skip;
 use crate::support::server::Server;
 use crate::support::small_disk::SmallDisk;
 use crate::support::until::{until, until_within};
+use crate::tls;
 
 /// More than the sockets between etcd and the follower can buffer.
 const DATA_MEBIBYTES: u32 = 16;
@@ -33,14 +38,18 @@ enum Fault {
 /// Starts etcd with incompressible data. Returns it with an empty target, and a route on which a download takes minutes.
 async fn filled_etcd() -> Option<(Server, Backup, Route)> {
     let (source, _, backup) = etcd_and_target().await?;
-    let mut value = vec![0; 1 << 20];
-    for number in 0..DATA_MEBIBYTES {
-        rand::rng().fill_bytes(&mut value);
-        put(&source, format!("large/{number}"), value.clone()).await;
-    }
+    fill(&source).await;
     let route = Route::to(&source).await;
     route.set(Link { bytes_per_second: 100_000, ..Link::default() });
     Some((source, backup, route))
+}
+
+async fn fill(source: &Server) {
+    let mut value = vec![0; 1 << 20];
+    for number in 0..DATA_MEBIBYTES {
+        rand::rng().fill_bytes(&mut value);
+        put(source, format!("large/{number}"), value.clone()).await;
+    }
 }
 
 #[tokio::test]
@@ -59,7 +68,7 @@ async fn check_interruption(fault: Fault) {
     let Some((mut source, backup, route)) = filled_etcd().await else { return };
     let (mut follower, _load) = (route.follow(&backup, FLAGS).await, start_load(&source.channel));
     until("the download starts", async || calls(&source, "Snapshot").await > 0.0).await;
-    let has_ended = async || sum_for_method(&source, "grpc_server_handled_total", "Snapshot").await > 0.0;
+    let has_ended = async || has_ended(&source).await;
     match fault {
         Fault::FollowerKilled => {
             drop(follower);
@@ -88,6 +97,54 @@ async fn check_interruption(fault: Fault) {
     let last = put(&source, "key", "last").await;
     follower.stop().await;
     check_unbroken(&backup, &source.channel, &[last]).await;
+}
+
+/// Over TLS, etcd ignores the deadline of a download that is not being read, so the follower must cancel it.
+#[tokio::test]
+async fn a_download_to_a_hanging_disk_is_cancelled() {
+    check_blocked_download(async |source, backup, follower| {
+        until("etcd ends the download", async || has_ended(source).await).await;
+        bad_disk::clear(backup.dir.path());
+        follower.wait_for_log("raise --snapshot-timeout").await;
+    })
+    .await;
+}
+
+/// A frozen follower cannot cancel its download, so a kernel timer must kill it.
+#[tokio::test]
+async fn a_follower_that_freezes_during_a_download_over_tls_is_killed() {
+    check_blocked_download(async |source, _, follower| {
+        follower.process.signal("STOP");
+        assert_eq!(follower.process.ended().await.and_then(|status| status.signal()), Some(9));
+        until("etcd ends the download", async || has_ended(source).await).await;
+    })
+    .await;
+}
+
+async fn has_ended(source: &Server) -> bool {
+    sum_for_method(source, "grpc_server_handled_total", "Snapshot").await > 0.0
+}
+
+/// Runs `check` once a download over TLS has started, whose writes to the temporary file hang.
+async fn check_blocked_download(check: impl AsyncFn(&Server, &Backup, &mut Follower)) {
+    let ((dir, authority), mut backup) = (tls::authority(), empty_target());
+    let library = library_or_skip("a follower with a hanging disk", "bad_disk", dir.path());
+    let (Some(etcd), Some(library)) = (etcd(), library) else { return };
+    let (launch, url) = with_client_certificates(&etcd, &authority);
+    let (source, [ca, cert, key]) = (Server::launch(launch).await, tls_flags(&authority));
+    fill(&source).await;
+    backup.variables = bad_disk::variables(&library, backup.dir.path());
+    // The follower unlinks its temporary file before writing to it.
+    bad_disk::inject(backup.dir.path(), "hanging", "decklog-* (deleted)");
+    let mut follower = Follower::spawn(
+        &backup,
+        &url,
+        &[&ca, &cert, &key, "--snapshot-timeout=10s", "--command-timeout=30s"],
+    );
+    until("the download starts", async || calls(&source, "Snapshot").await > 0.0).await;
+    check(&source, &backup, &mut follower).await;
+    let completed = sum_for_method(&source, "grpc_server_handled_total{grpc_code=\"OK\"", "Snapshot").await;
+    assert_eq!(completed, 0.0, "the buffers held the whole snapshot");
 }
 
 /// Each follower is killed once it downloads, or has written enough segments to show that it does not. The pause

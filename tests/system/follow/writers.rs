@@ -2,7 +2,7 @@
 
 use decklog::wire::KeyValue;
 
-use super::{DOWNLOADS, Follower, calls, check_unbroken, ctl, etcd_and_target, spans, start_load};
+use super::{DOWNLOADS, Follower, LAST_SAVE, calls, check_unbroken, ctl, etcd_and_target, spans, start_load};
 use crate::cluster::backup::{Backup, pairs_at, put, state_of};
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::until;
@@ -24,9 +24,9 @@ async fn two_followers_take_over_from_each_other() {
                 && source.metric("etcd_debugging_mvcc_watcher_total") == 1.0
         })
         .await;
-        let [writing, waiting] = &followers;
+        let [writing, waiting] = &mut followers;
         waiting.wait_for_log(WAITING).await;
-        waiting.wait_until_current().await;
+        waiting.wait_for_status("/readyz", 200).await;
         writing.process.signal(signal);
         revisions.push(put(&source, "key", signal).await);
         waiting.wait_until_current().await;
@@ -50,13 +50,14 @@ async fn a_follower_waits_for_a_member_and_then_starts_a_timeline() {
     let follower = Follower::start(&backup, &plain.client_url(), &[]).await;
     follower.wait_for_log(WAITING).await;
     let by_member = put(&source, "key", "member").await;
-    follower.wait_until_current().await;
+    backup.wait_until_saved(1, by_member).await;
+    assert_eq!(follower.metric(LAST_SAVE).await, 0.0);
     assert_eq!((follower.metric(WRITING).await, follower.metric(DOWNLOADS).await), (0.0, 0.0));
     check_unbroken(&backup, &source.channel, &[by_member]).await;
 
     source.stop().await;
     source = Server::launch(plain).await;
-    follower.wait_for_log("wrote a full backup").await;
+    follower.wait_until_current().await;
     let by_follower = put(&source, "key", "follower").await;
     follower.wait_until_current().await;
     assert_eq!(spans(&backup).await.len(), 2);
@@ -66,14 +67,14 @@ async fn a_follower_waits_for_a_member_and_then_starts_a_timeline() {
     source = Server::launch(writing).await;
     assert!(source.wait_for_log("wrote a full backup").await);
     let last = put(&source, "key", "member again").await;
-    follower.wait_until_current().await;
     follower.stop().await;
+    let expected = [pairs_at(&source.channel, by_follower).await, pairs_at(&source.channel, last).await];
+    source.stop().await;
     backup.verify().await.succeeds_with(&["intact"]);
-    for revision in [by_follower, last] {
-        let expected = pairs_at(&source.channel, revision).await.expect("the source responds");
+    for (revision, expected) in [by_follower, last].into_iter().zip(expected) {
         let mut restored = restored_in_each_timeline(&backup, revision).await;
         restored.dedup();
-        assert_eq!(restored, [expected]);
+        assert_eq!(restored, [expected.expect("the source responds")]);
     }
 }
 
@@ -81,9 +82,7 @@ async fn a_follower_waits_for_a_member_and_then_starts_a_timeline() {
 #[tokio::test]
 async fn a_follower_does_not_rely_on_the_backup_of_a_clone() {
     let Some((source, url, backup)) = etcd_and_target().await else { return };
-    let mut launch = Launch::new(&source.launch.program, &[]);
-    launch.more_flags.extend(source.launch.args().into_iter().filter(|arg| arg.starts_with("--initial-")));
-    let clone = Server::launch(launch).await;
+    let clone = empty_clone(&source).await;
     let (follower, _load) = (Follower::start(&backup, &url, &[]).await, start_load(&clone.channel));
     put(&source, "key", "first").await;
     follower.wait_until_current().await;
@@ -96,6 +95,43 @@ async fn a_follower_does_not_rely_on_the_backup_of_a_clone() {
     assert!(restored_in_each_timeline(&backup, last).await.contains(&state_of(&source).await.pairs));
 }
 
+/// At first, the clone's history extends that of the idle original, so no comparison can tell them apart.
+#[tokio::test]
+async fn a_running_follower_keeps_its_timeline_despite_the_backup_of_a_clone() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let clone = empty_clone(&source).await;
+    assert_eq!(put(&source, "key", "shared").await, put(&clone, "key", "shared").await);
+    let follower = Follower::start(&backup, &url, &[]).await;
+    let mut of_clone = Follower::start(&backup, &clone.launch.client_url(), &[]).await;
+    put(&clone, "key", "clone").await;
+    of_clone.wait_for_log(WAITING).await;
+    of_clone.wait_for_status("/readyz", 503).await;
+    assert_eq!(backup.restored_state(&[]).await.texts(), ["key=shared"]);
+
+    put(&source, "key", "original").await;
+    of_clone.wait_until_current().await;
+    follower.stop().await;
+    assert_eq!(backup.restored_state(&["--timeline=1"]).await.texts(), ["key=original"]);
+    assert_eq!(backup.restored_state(&["--timeline=2"]).await.texts(), ["key=clone"]);
+}
+
+/// In a restore drill, the clone is ahead of the original. Its writes must stay out of the original's timeline.
+#[tokio::test]
+async fn an_abandoned_timeline_is_not_continued_by_the_backup_of_a_clone() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let clone = empty_clone(&source).await;
+    assert_eq!(put(&source, "key", "shared").await, put(&clone, "key", "shared").await);
+    let follower = Follower::start(&backup, &url, &[]).await;
+    let mut of_clone = Follower::start(&backup, &clone.launch.client_url(), &[]).await;
+    put(&clone, "key", "clone").await;
+    of_clone.wait_for_status("/readyz", 503).await;
+    follower.wait_until_current().await;
+    follower.stop().await;
+    of_clone.wait_until_current().await;
+    assert_eq!(backup.restored_state(&["--timeline=1"]).await.texts(), ["key=shared"]);
+    assert_eq!(backup.restored_state(&["--timeline=2"]).await.texts(), ["key=clone"]);
+}
+
 /// Only the running follower has the compacted revisions, so a takeover would lose them.
 #[tokio::test]
 async fn a_new_follower_waits_instead_of_causing_a_gap() {
@@ -104,8 +140,17 @@ async fn a_new_follower_waits_instead_of_causing_a_gap() {
     running.wait_until_current().await;
     let unsaved = put(&source, "key", "unsaved").await;
     ctl(&source, &format!("compact {unsaved}")).await;
-    Follower::start(&backup, &url, &[]).await.wait_until_current().await;
+    let new = Follower::start(&backup, &url, &[]).await;
+    new.wait_for_log(WAITING).await;
+    running.wait_until_current().await;
     check_unbroken(&backup, &source.channel, &[unsaved]).await;
+}
+
+/// Starts a separate etcd with the same cluster ID.
+async fn empty_clone(source: &Server) -> Server {
+    let mut launch = Launch::new(&source.launch.program, &[]);
+    launch.more_flags.extend(source.launch.args().into_iter().filter(|arg| arg.starts_with("--initial-")));
+    Server::launch(launch).await
 }
 
 /// Restores a revision from each timeline that has it.
