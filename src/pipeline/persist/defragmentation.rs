@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{DefragmentReply, Persist};
+use super::{DefragmentReply, MIN_COMPACTION_PAUSE, Persist};
 use crate::base::ids::Revision;
 use crate::storage;
 
@@ -13,13 +13,15 @@ struct Pace {
     bytes: u64,
     /// The pause after a slice, as a multiple of the slice's duration.
     pause_factor: u32,
+    min_pause: Duration,
 }
 
-const PACE: Pace = Pace { bytes: 1 << 20, pause_factor: 1 };
+/// Without writes, no fsync competes for the disk, so a defragmentation pauses as briefly as a compaction.
+const PACE: Pace = Pace { bytes: 1 << 20, pause_factor: 0, min_pause: MIN_COMPACTION_PAUSE };
 /// At this pace, a defragmentation step takes 3 to 10 ms. With longer pauses, defragmenting 1 M keys would exceed
 /// etcdctl's 5 s timeout on slow cores.
-const PACE_DURING_WRITES: Pace = Pace { bytes: 32 << 10, pause_factor: 2 };
-const MIN_DEFRAGMENT_PAUSE: Duration = Duration::from_millis(10);
+const PACE_DURING_WRITES: Pace =
+    Pace { bytes: 32 << 10, pause_factor: 2, min_pause: Duration::from_millis(10) };
 
 impl Persist {
     /// Queues defragmentation requests. A caller expects every value compacted before its request to be gone
@@ -62,7 +64,7 @@ impl Persist {
         let started = Instant::now();
         let result = match self.store.defragment(pace.bytes) {
             Ok(true) => {
-                self.slice_pause = (started.elapsed() * pace.pause_factor).max(MIN_DEFRAGMENT_PAUSE);
+                self.slice_pause = (started.elapsed() * pace.pause_factor).max(pace.min_pause);
                 return Ok(());
             }
             Ok(false) => Ok(()),
