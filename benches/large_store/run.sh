@@ -10,15 +10,19 @@
 #   bytes     the bytes on the disk for a start, and for random overwrites in 2 GB (BYTES_MB, BYTES_ROUNDS); 10 minutes
 #   space     directory size and work for 200 compactions of 1 GB (SPACE_MB, SPACE_ROUNDS, SPACE_VALUES); 30 minutes
 #   etcd      etcd and Decklog in turn at profile 5000; 25 minutes
+#   recovery  etcd and Decklog in turn: one of three members with 8 GB (RECOVERY_MB) and 6 GiB (RECOVERY_MIB) is restarted,
+#             defragmented and replaced; 30 minutes, 55 GB
+#   leftovers both in turn: a defragmentation and a restart after a compaction of 500,000 keys (LEFTOVERS_KEYS); 2 minutes
+#   writes    both in turn: device bytes of three members over 300 s (WRITES_SECONDS); needs a dedicated volume
 #
 # DIR keeps data, logs and the load tool's results. PROFILE chooses another profile, and KUBE_FLAGS has more flags for
 # the load tool, for example "--seconds 60". RIVAL is the path of any etcd, or of an earlier Decklog; by default etcd is
-# in $DECKLOG_PEERS. SERVER measures another Decklog under the load of BINARY.
+# in $DECKLOG_PEERS. SERVER measures another Decklog under the load of BINARY. ALONE=1 leaves etcd out of the last three parts.
 # shellcheck disable=SC2034 # The parts use the variables.
 set -euo pipefail
 # shellcheck source=tests/support/members.sh
 . "$(dirname "$0")/../../tests/support/members.sh"
-(($# >= 3)) || die "usage: benches/large_store/run.sh BINARY DIR one|backup|files|three|bytes|space|etcd..."
+(($# >= 3)) || die "usage: benches/large_store/run.sh BINARY DIR one|backup|files|three|bytes|space|etcd|recovery|leftovers|writes..."
 for program in jq curl ip /usr/bin/time; do
   command -v $program >/dev/null || die "$program is missing: install its package"
 done
@@ -28,6 +32,8 @@ ip link set lo up
 decklog=$(realpath "$1")
 etcd=$(realpath --canonicalize-missing "${RIVAL:-$DECKLOG_PEERS/bin/etcd}")
 server=$(realpath "${SERVER:-$1}")
+compared=("$etcd" "$server")
+[[ -z ${ALONE:-} ]] || compared=("$server")
 mkdir -p "$2"
 use_work_directory "$2"
 cd "$work"
@@ -40,6 +46,8 @@ ctl() { "$decklog" ctl --endpoints "${client_url[$1]}" --command-timeout 1h "${@
 status() { ctl "$1" endpoint status -w fields | sed -n "/^\"$2\" : /{s///p;q}"; } # status MEMBER FIELD
 metric() { curl --silent "${client_url[$1]}/metrics" | awk "/^$2/ { sum += \$2 } END { print sum + 0 }"; }
 peak_mib() { awk '/VmHWM/ { print int($2 / 1024) }' "/proc/${pids[$1]}/status"; }
+milliseconds() { date +%s%3N; }
+print_version() { echo "-- $("$1" --version | sed -n '1,2p' | xargs)"; } # print_version PROGRAM
 gigabytes() { du -s --block-size=1MB "$1" | awk '{ printf "%.1f GB", $1 / 1000 }'; }
 drop_page_cache() { find "$1" -type f -exec dd if={} iflag=nocache count=0 status=none \; ; } # drop_page_cache DIR
 

@@ -2,7 +2,7 @@
 # The same load on etcd and on Decklog, through the first compaction that removes history.
 for program in "$etcd" "$server"; do
   name=compared-$([[ $program == "$etcd" ]] && echo etcd || echo decklog)
-  echo "-- $("$program" --version | sed -n '1,2p' | xargs)"
+  print_version "$program"
   rm -rf "$name"
   assign_urls "$name"
   launch "$name" 8192 "$program" --initial-cluster "$(initial_cluster "$name")"

@@ -10,8 +10,8 @@ echo "highest memory: $(peak_mib one) MiB; data directory: $(gigabytes one); key
 
 crash one
 drop_page_cache one
-began=$(date +%s%3N)
+began=$(milliseconds)
 launch one 8192 "$server"
 await_member one
-echo "first read after kill -9, with a cold page cache: $(($(date +%s%3N) - began)) ms; highest memory: $(peak_mib one) MiB"
+echo "first read after kill -9, with a cold page cache: $(($(milliseconds) - began)) ms; highest memory: $(peak_mib one) MiB"
 stop one

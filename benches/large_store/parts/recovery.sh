@@ -1,0 +1,77 @@
+# shellcheck shell=bash disable=SC2154
+# Three members hold 10 KB values, get 600 puts a second, and compact every 30 s. The third member is stopped, killed,
+# defragmented and replaced. Each case lasts until that member serves a linearizable read within a second, or, as a
+# learner, has the revision that the leader had just before. The members share one disk, so they get a longer election
+# timeout.
+keys=$((${RECOVERY_MB:-8000} * 100))
+members=(recovery-{1,2,3})
+member() { # member NAME FLAGS...
+  launch "$1" "${RECOVERY_MIB:-6144}" "$program" --initial-cluster "$(initial_cluster "${members[@]}")" \
+    --election-timeout 3000 --auto-compaction-mode periodic --auto-compaction-retention 30s "${@:2}"
+}
+load() { "$decklog" bench --json --endpoint "${client_url[recovery-1]}" --keys "$keys" --value-size 10000 --warm-up 0 "$@"; }
+measure() { # measure CASE COMMAND...
+  local began took loading
+  rm -f recovery-done
+  load put --rate 600 --steered --seed $((++seed)) >recovery.json \
+    < <(echo && until [[ -e recovery-done || ! -e /proc/$$ ]]; do sleep 0.1; done) &
+  loading=$! began=$(milliseconds)
+  "${@:2}"
+  took=$(($(milliseconds) - began))
+  touch recovery-done
+  wait "$loading"
+  jq --raw-output --arg case "$1" --argjson took "$took" --arg memory "$(memory)" \
+    '"\($case): \($took / 100 | round / 10) s, p99 \(.latency_us.p99 / 100 | round / 10) ms, "
+      + "\(.operations_per_second | round) puts/s, errors: \(.errors); peak MiB: \($memory)"' recovery.json
+}
+memory() { for name in "${members[@]}"; do [[ ! -v pids[$name] ]] || peak_mib "$name"; done | xargs; }
+start_third() { member recovery-3 "$@"; await_member recovery-3; }
+defragment_third() { ctl recovery-3 defrag >/dev/null 2>&1; await_member recovery-3; }
+learner_has_caught_up() {
+  local wanted
+  wanted=$(status recovery-1 Revision)
+  sleep 0.3
+  (($(status recovery-3 Revision) + 0 >= wanted))
+}
+join_third() { member recovery-3 --initial-cluster-state existing; await recovery-3 learner_has_caught_up; }
+floor() {
+  local store=recovery-3/member/store
+  [[ -d $store ]] || store=recovery-3/member/snap
+  drop_page_cache "$store"
+  echo "floor for $(gigabytes "$store"), without a load: $(python3 "$root/benches/large_store/floor.py" "$store" recovery-copy) s"
+}
+
+assign_urls "${members[@]}"
+for program in "${compared[@]}"; do
+  print_version "$program"
+  rm -rf "${members[@]}" recovery-?.log
+  seed=0
+  for name in "${members[@]}"; do member "$name"; done
+  await_member "${members[@]}"
+  ctl recovery-1 --endpoints "$(endpoints recovery-{2,3})" move-leader "$(printf %x "$(status recovery-1 MemberID)")" >/dev/null
+  third=$(printf %x "$(status recovery-3 MemberID)")
+  load fill --clients 50 --seconds 3600 | jq --raw-output '"fill: \(.seconds | round) s, errors: \(.errors)"'
+  await_member "${members[@]}"
+  stop recovery-3
+  floor
+  start_third
+  term=$(status recovery-1 RaftTerm)
+
+  measure steady sleep 35
+  crash recovery-3
+  measure "restart after kill -9" start_third
+  stop recovery-3
+  measure away sleep 30
+  measure "return after 30 s" start_third
+  measure defragmentation defragment_third
+  crash recovery-3
+  rm -rf recovery-3
+  await recovery-1 ctl recovery-1 member remove "$third"
+  await recovery-1 ctl recovery-1 member add recovery-3 --learner --peer-urls "${peer_url[recovery-3]}"
+  sync --file-system .
+  measure "new member" join_third
+
+  echo "elections: $(($(status recovery-1 RaftTerm) - term)); the leader's directory: $(gigabytes recovery-1)"
+  crash "${members[@]}"
+  rm -rf "${members[@]}"
+done
