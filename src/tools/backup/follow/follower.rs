@@ -138,7 +138,10 @@ impl Follower {
                 (Some(head), _) if self.must_wait_for(head) => head.clone(),
                 _ => return Ok(listing),
             };
-            self.appender.record_head(&head.segment);
+            // Leaving a recorded timeline is reported as a fault, but a member's timeline is never continued.
+            if head.is_by_follower() {
+                self.appender.record_head(&head.segment);
+            }
             self.resign();
             let writer = if head.is_by_follower() { "decklog backup follow" } else { "a member" };
             tracing::info!(
