@@ -25,7 +25,7 @@ measure() { # measure CASE COMMAND...
       + "\(.operations_per_second | round) puts/s, errors: \(.errors); peak MiB: \($memory)"' recovery.json
 }
 memory() { for name in "${members[@]}"; do [[ ! -v pids[$name] ]] || peak_mib "$name"; done | xargs; }
-start_third() { member recovery-3 "$@"; await_member recovery-3; }
+start_third() { member recovery-3; await_member recovery-3; }
 defragment_third() { ctl recovery-3 defrag >/dev/null 2>&1; await_member recovery-3; }
 learner_has_caught_up() {
   local wanted
