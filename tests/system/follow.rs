@@ -3,6 +3,7 @@
 
 mod downloads;
 mod faults;
+mod restarts;
 mod restore_points;
 mod resume;
 mod startup;
@@ -39,6 +40,7 @@ use crate::tls::with_tls;
 
 const DOWNLOADS: &str = "decklog_backup_downloads_total";
 const LAST_SAVE: &str = "decklog_backup_last_save_timestamp_seconds";
+const MISMATCH: &str = "decklog_backup_mismatch";
 /// The limit for a wait that includes the pause between two downloads, which is a multiple of a download's duration.
 const DOWNLOAD_LIMIT: Duration = Duration::from_secs(400);
 /// With the default timeouts, a stall of a busy machine could end a starting follower, or cancel a download.
@@ -67,7 +69,7 @@ impl Follower {
 
     /// Stops the follower with SIGTERM, which makes it save all acknowledged writes.
     pub async fn stop(mut self) {
-        assert_eq!(self.metric("decklog_backup_mismatch").await, 0.0);
+        assert_eq!(self.metric(MISMATCH).await, 0.0);
         self.process.signal("TERM");
         assert_eq!(self.process.ended().await.and_then(|status| status.code()), Some(0));
         for line in self.log().lines() {

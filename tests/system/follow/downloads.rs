@@ -3,20 +3,24 @@
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::time::Instant;
 
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::alarm_request::AlarmAction;
+use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use rand::RngCore;
 
 use super::{
-    DOWNLOAD_LIMIT, DOWNLOADS, Follower, Route, calls, check_unbroken, empty_target, etcd, etcd_and_target,
-    start_load, sum_for_method, tls_flags, with_client_certificates,
+    DOWNLOAD_LIMIT, DOWNLOADS, Follower, LONG_TIMEOUTS, Route, calls, check_unbroken, ctl, empty_target,
+    etcd, etcd_and_target, start_load, sum_for_method, tls_flags, with_client_certificates,
 };
 use crate::cluster::backup::outages::FAILURES;
 use crate::cluster::backup::{Backup, put};
 use crate::cluster::network::Link;
 use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
-use crate::support::server::Server;
+use crate::support::server::{Server, decklog_program};
 use crate::support::small_disk::SmallDisk;
 use crate::support::until::{until, until_within};
 use crate::tls;
@@ -133,9 +137,7 @@ async fn check_blocked_download(check: impl AsyncFn(&Server, &Backup, &mut Follo
     let (launch, url) = with_client_certificates(&etcd, &authority);
     let (source, [ca, cert, key]) = (Server::launch(launch).await, tls_flags(&authority));
     fill(&source).await;
-    backup.variables = bad_disk::variables(&library, backup.dir.path());
-    // The follower unlinks its temporary file before writing to it.
-    bad_disk::inject(backup.dir.path(), "hanging", "decklog-* (deleted)");
+    block_downloads(&mut backup, &library);
     let mut follower = Follower::spawn(
         &backup,
         &url,
@@ -145,6 +147,82 @@ async fn check_blocked_download(check: impl AsyncFn(&Server, &Backup, &mut Follo
     check(&source, &backup, &mut follower).await;
     let completed = sum_for_method(&source, "grpc_server_handled_total{grpc_code=\"OK\"", "Snapshot").await;
     assert_eq!(completed, 0.0, "the buffers held the whole snapshot");
+}
+
+fn block_downloads(backup: &mut Backup, library: &Path) {
+    backup.variables = bad_disk::variables(library, backup.dir.path());
+    // The follower unlinks its temporary file before writing to it.
+    bad_disk::inject(backup.dir.path(), "hanging", "decklog-* (deleted)");
+}
+
+#[tokio::test]
+async fn a_download_is_cancelled_near_the_quota() {
+    const QUOTA: i64 = 64 << 20;
+    for binary in etcd().as_deref().into_iter().chain([decklog_program()]) {
+        let flags = [&format!("--quota-backend-bytes={QUOTA}"), "--backend-batch-limit=1"];
+        let (source, mut backup) = (Server::start(binary, &flags).await, empty_target());
+        // Older etcd versions do not report their quota.
+        if binary != decklog_program() && status(&source).await.db_size_quota == 0 {
+            continue;
+        }
+        let library = library_or_skip("a download near the quota", "bad_disk", backup.dir.path());
+        let Some(library) = library else { return };
+        fill(&source).await;
+        block_downloads(&mut backup, &library);
+        let follower = Follower::spawn(&backup, &source.launch.client_url(), &LONG_TIMEOUTS);
+        until("the download starts", async || calls(&source, "Snapshot").await > 0.0).await;
+
+        grow_to(&source, QUOTA * 8 / 10).await;
+        let checks = calls(&source, "Status").await;
+        until("the size is checked twice", async || calls(&source, "Status").await >= checks + 2.0).await;
+        assert!(!has_ended(&source).await, "the download has ended at 80% of the quota");
+        grow_to(&source, QUOTA * 9 / 10).await;
+        until("the download ends", async || has_ended(&source).await).await;
+        bad_disk::clear(backup.dir.path());
+        follower.wait_for_log("has grown to 90% of its quota").await;
+    }
+}
+
+/// Grows a filled database to little more than `bytes`. Decklog reports growth late, so the writes are counted. etcd
+/// grows by more than is written, so its size is also checked before each write.
+async fn grow_to(source: &Server, bytes: i64) {
+    let (size, mut value) = (async || status(source).await.db_size, vec![0; 256 << 10]);
+    until("the size includes the initial data", async || size().await >= i64::from(DATA_MEBIBYTES << 20))
+        .await;
+    for _ in (size().await..bytes).step_by(value.len()) {
+        if size().await < bytes {
+            rand::rng().fill_bytes(&mut value);
+            put(source, "growing", value.clone()).await;
+        }
+    }
+    until("the size includes the writes", async || size().await >= bytes).await;
+}
+
+async fn status(source: &Server) -> pb::StatusResponse {
+    let response = MaintenanceClient::new(source.channel.clone()).status(pb::StatusRequest {}).await;
+    response.expect("the source responds").into_inner()
+}
+
+#[tokio::test]
+async fn no_download_starts_under_a_corrupt_alarm() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let revision = put(&source, "key", "value").await;
+    let alarm = pb::AlarmRequest {
+        action: AlarmAction::Activate.into(),
+        member_id: status(&source).await.leader,
+        alarm: pb::AlarmType::Corrupt.into(),
+    };
+    MaintenanceClient::new(source.channel.clone()).alarm(alarm).await.expect("the alarm is raised");
+    let mut follower = Follower::spawn(&backup, &url, &LONG_TIMEOUTS);
+    follower.wait_for_log("has a CORRUPT alarm").await;
+    follower.wait_for_status("/readyz", 503).await;
+    assert_eq!(calls(&source, "Snapshot").await, 0.0);
+
+    ctl(&source, "alarm disarm").await;
+    follower.wait_for_status("/readyz", 200).await;
+    follower.stop().await;
+    assert_eq!(calls(&source, "Snapshot").await, 1.0);
+    check_unbroken(&backup, &source.channel, &[revision]).await;
 }
 
 /// Each follower is killed once it downloads, or has written enough segments to show that it does not. The pause

@@ -1,0 +1,94 @@
+//! Tests the edge cases of a follower's restart. `resume` covers the general rules.
+
+use std::fs;
+
+use super::{
+    DOWNLOAD_LIMIT, Follower, LONG_TIMEOUTS, MISMATCH, calls, check_unbroken, ctl, etcd_and_target, spans,
+};
+use crate::cluster::backup::{put, state_of};
+use crate::support::server::Server;
+use crate::support::until::{until, until_within};
+
+/// A follower compares only the last 100 revisions when it resumes.
+#[tokio::test]
+async fn the_next_full_backup_reveals_an_early_fork() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let write_history = async |source: &Server, early_value: &'static str| {
+        let mut last = put(source, "early", early_value).await;
+        for _ in 0..100 {
+            last = put(source, "late", "same").await;
+        }
+        last
+    };
+    let follower = Follower::start(&backup, &url, &[]).await;
+    let head = write_history(&source, "original").await;
+    follower.stop().await;
+    let launch = source.kill();
+    fs::remove_dir_all(launch.data_dir()).expect("the directory exists");
+    let source = Server::launch(launch).await;
+    assert_eq!(write_history(&source, "forked").await, head);
+
+    let follower = Follower::start(&backup, &url, &[]).await;
+    follower.wait_until_current().await;
+    check_unbroken(&backup, &source.channel, &[]).await;
+    assert_eq!(follower.metric(MISMATCH).await, 0.0);
+    backup.run(&["backup", "request-base", "URL"]).await.succeeds_with(&[]);
+    until_within(DOWNLOAD_LIMIT, "a mismatch is reported", async || follower.metric(MISMATCH).await == 1.0)
+        .await;
+    backup.verify().await.fails_with(&["its segments do not match the hash"]);
+    assert_eq!(backup.restored_state(&[]).await, state_of(&source).await);
+}
+
+/// Some etcd versions omit the compacted deletion from a watch, which must not count as another history.
+#[tokio::test]
+async fn a_compacted_deletion_at_the_head_starts_no_timeline() {
+    tokio::join!(check_compacted_deletion(&[]), check_compacted_deletion(&["unsaved"]));
+}
+
+/// Writes `later_keys` between the compaction and the restart. Without any, the new watch may stay silent.
+async fn check_compacted_deletion(later_keys: &[&'static str]) {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let first = put(&source, "kept", "value").await;
+    let follower = Follower::start(&backup, &url, &[]).await;
+    let head = put(&source, "deleted", "value").await + 1;
+    ctl(&source, "del deleted").await;
+    follower.stop().await;
+    assert_eq!(spans(&backup).await, [[first..=head]]);
+    let mut states = vec![(head, state_of(&source).await)];
+    ctl(&source, &format!("compact --physical {head}")).await;
+    for key in later_keys {
+        states.push((put(&source, *key, "value").await, state_of(&source).await));
+    }
+
+    // The follower waits twice this long for a silent watch.
+    let mut follower = Follower::spawn(&backup, &url, &["--dial-timeout=30s", "--command-timeout=8s"]);
+    follower.wait_for_status("/readyz", 200).await;
+    let last = put(&source, "kept", "last").await;
+    states.push((last, state_of(&source).await));
+    follower.stop().await;
+    let found = spans(&backup).await;
+    assert!(found == [[first..=last]] || found == [[first..=head, last - 1..=last]], "{found:?}");
+    backup.verify().await.succeeds_with(&["intact"]);
+    for (revision, state) in states {
+        assert_eq!(
+            backup.restored_state(&["--revision", &revision.to_string()]).await,
+            state,
+            "at {revision}"
+        );
+    }
+}
+
+/// A restarted follower waits 6 s before its first segment, in case another process is writing.
+#[tokio::test]
+async fn sigterm_before_the_first_segment_saves_the_received_writes() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    put(&source, "key", "first").await;
+    Follower::start(&backup, &url, &[]).await.stop().await;
+    let (missed, watches) = (put(&source, "key", "missed").await, calls(&source, "Watch").await);
+    let follower = Follower::spawn(&backup, &url, &LONG_TIMEOUTS);
+    until("the watch starts", async || calls(&source, "Watch").await > watches).await;
+    let last = put(&source, "key", "last").await;
+    assert!(!follower.log().contains("started the continuous backup"), "the follower has already saved");
+    follower.stop().await;
+    check_unbroken(&backup, &source.channel, &[missed, last]).await;
+}
