@@ -232,14 +232,18 @@ fn seconds(text: &str) -> Result<f64, &'static str> {
     }
 }
 
-/// Parses a number per second. The limits keep the time between two operations nonzero and within a `Duration`.
+/// Parses a number per second. The limit keeps the time between two operations within a `Duration`.
 fn positive_rate(text: &str) -> Result<f64, &'static str> {
-    let rate = text.parse::<f64>().ok().filter(|rate| (1e-6..=1e9).contains(rate));
-    rate.ok_or("expected a number from 0.000001 to 1000000000")
+    text.parse::<f64>().ok().filter(|rate| *rate >= 1e-6).ok_or("expected a number of at least 0.000001")
 }
 
-fn rate_or_zero(text: &str) -> Result<f64, &'static str> {
-    if text.parse::<f64>() == Ok(0.0) { Ok(0.0) } else { positive_rate(text) }
+/// Parses the rate of a timer, whose period must not be zero. A number that is not positive disables the timer.
+fn timer_rate(text: &str) -> Result<f64, &'static str> {
+    match text.parse::<f64>() {
+        Ok(rate) if rate <= 0.0 || rate.is_nan() => Ok(0.0),
+        Ok(rate) if rate > 1e9 => Err("expected a number of at most 1000000000"),
+        _ => positive_rate(text),
+    }
 }
 
 fn whole_seconds(text: &str) -> Result<u32, &'static str> {
@@ -280,10 +284,13 @@ mod tests {
         let has_churn = |rate: &str| {
             kube::KubeOptions::try_parse_from(["kube", format!("--churn={rate}").as_str()]).is_ok()
         };
-        for rate in ["-1", "NaN", "inf", "1e-300", "1e300"] {
-            assert!(!has_rate(rate) && !has_churn(rate), "{rate}");
-        }
         assert!(has_rate("0.5") && has_churn("0.5"));
-        assert!(!has_rate("0") && has_churn("0"));
+        assert!(!has_rate("1e-300") && !has_churn("1e-300"));
+        for rate in ["0", "-1", "NaN"] {
+            assert!(!has_rate(rate) && has_churn(rate), "{rate}");
+        }
+        for rate in ["inf", "1e300"] {
+            assert!(has_rate(rate) && !has_churn(rate), "{rate}");
+        }
     }
 }

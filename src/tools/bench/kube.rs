@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 
 use super::cases::RANGE;
 use super::connections::TargetServers;
-use super::{rate_or_zero, seconds, whole_seconds};
+use super::{seconds, timer_rate, whole_seconds};
 use crate::tools::help_text::examples;
 use crate::tools::output::OutputArguments;
 use crate::wire::etcdserverpb as pb;
@@ -89,7 +89,7 @@ pub struct KubeOptions {
     #[arg(long, default_value_t = 2000, default_value_ifs = by_profile(["10000"; 3]))]
     pub object_size: usize,
     /// Pods created per second. Each is bound, updated and deleted, and generates five events.
-    #[arg(long, value_parser = rate_or_zero, default_value_t = 5.0)]
+    #[arg(long, value_parser = timer_rate, default_value_t = 5.0)]
     #[arg(default_value_ifs = by_profile(["50", "250", "500"]))]
     pub churn: f64,
     /// Seconds until an event expires.
