@@ -11,7 +11,7 @@ mod mirror;
 mod normalizer;
 mod script;
 mod side;
-mod terminal;
+pub mod terminal;
 
 use std::path::Path;
 use std::thread;

@@ -7,6 +7,8 @@ mod restarts;
 mod restore_points;
 mod resume;
 mod startup;
+mod usage;
+mod versions;
 mod writers;
 
 use std::fs;
@@ -35,7 +37,7 @@ use crate::support::ports::free_port;
 use crate::support::scrape::Scrape;
 use crate::support::seeds::seed;
 use crate::support::server::{Launch, Process, Server, decklog_program};
-use crate::support::until::{until, wait_for, wait_for_within};
+use crate::support::until::{until, until_within, wait_for, wait_for_within};
 use crate::tls::with_tls;
 
 const DOWNLOADS: &str = "decklog_backup_downloads_total";
@@ -91,10 +93,8 @@ impl Follower {
 
     fn spawn(backup: &Backup, endpoints: &str, flags: &[&str]) -> Self {
         let (metrics_port, log) = (free_port(), NamedTempFile::new().expect("a temporary file"));
-        let mut command = Command::new(decklog_program());
-        command.args(["backup", "follow", "--to", &backup.url, "--endpoints", endpoints]).args(flags);
-        command.arg(format!("--metrics-addr=127.0.0.1:{metrics_port}")).current_dir(&backup.dir);
-        command.env("TMPDIR", backup.dir.path()).envs(backup.variables.clone());
+        let mut command = follow_command(backup, endpoints, flags);
+        command.arg(format!("--metrics-addr=127.0.0.1:{metrics_port}"));
         Self { process: Process::spawn(command, log.reopen().expect("the file exists")), metrics_port, log }
     }
 
@@ -108,6 +108,13 @@ impl Follower {
 
     async fn wait_for_log(&self, text: &str) {
         until(text, async || self.log().contains(text)).await;
+    }
+
+    /// Requests a full backup, and waits until this follower has written `count` of them in total.
+    async fn request_full_backup(&self, backup: &Backup, count: usize) {
+        backup.run(&["backup", "request-base", "URL"]).await.succeeds_with(&[]);
+        let is_written = async || self.log().matches("wrote a full backup").count() >= count;
+        until_within(DOWNLOAD_LIMIT, "the requested full backup exists", is_written).await;
     }
 
     /// Requests `path` until the response has this status.
@@ -178,6 +185,13 @@ pub fn with_client_certificates(binary: &Path, authority: &Authority) -> (Launch
 pub fn tls_flags(authority: &Authority) -> [String; 3] {
     [("cacert", "ca.crt"), ("cert", "client.crt"), ("key", "client.key")]
         .map(|(flag, file)| format!("--{flag}={}", authority.file(file)))
+}
+
+fn follow_command(backup: &Backup, endpoints: &str, flags: &[&str]) -> Command {
+    let mut command = Command::new(decklog_program());
+    command.args(["backup", "follow", "--to", &backup.url, "--endpoints", endpoints]).args(flags);
+    command.current_dir(&backup.dir).env("TMPDIR", backup.dir.path()).envs(backup.variables.clone());
+    command
 }
 
 fn etcd() -> Option<PathBuf> {

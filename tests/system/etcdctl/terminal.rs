@@ -13,13 +13,13 @@ use super::builtin::{command, flags_for, stdout};
 use crate::support::server::{Process, Server, decklog_program};
 use crate::support::until::until;
 
-struct Terminal {
-    keyboard: File,
-    device: File,
+pub struct Terminal {
+    pub keyboard: File,
+    pub device: File,
 }
 
 impl Terminal {
-    fn open() -> Self {
+    pub fn open() -> Self {
         let keyboard =
             pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).expect("a terminal");
         pty::unlockpt(&keyboard).expect("the terminal is new");

@@ -64,9 +64,7 @@ async fn check_mixed_load(binary: &Path) {
         // The watch does not show this lease, because it has no key.
         let unused = pb::LeaseGrantRequest { id: 0, ttl: 8000 };
         LeaseClient::new(source.channel.clone()).lease_grant(unused).await.expect("granted");
-        backup.run(&["backup", "request-base", "URL"]).await.succeeds_with(&[]);
-        let is_written = async || follower.log().matches("wrote a full backup").count() >= count;
-        until_within(DOWNLOAD_LIMIT, "the requested full backup exists", is_written).await;
+        follower.request_full_backup(&backup, count).await;
         // Only the change log has these two TTLs.
         revoke(&source.channel, REUSED).await;
         put_with_lease(&source.channel, REUSED, 6000 + count as i64).await;
@@ -103,7 +101,7 @@ async fn check_mixed_load(binary: &Path) {
 }
 
 /// Starts a server whose channel presents the certificate of the user `root`.
-async fn launch_as_root(launch: Launch, url: &str, authority: &Authority) -> Server {
+pub(super) async fn launch_as_root(launch: Launch, url: &str, authority: &Authority) -> Server {
     let tls = tls::client_tls(authority, "root").load().expect("the files are valid");
     let dialer = Dialer { target: Target::of(url).expect("a valid URL"), tls };
     let endpoint = Endpoint::from_shared(launch.client_url()).expect("a valid URL");
@@ -111,7 +109,7 @@ async fn launch_as_root(launch: Launch, url: &str, authority: &Authority) -> Ser
 }
 
 /// Restores a revision, checks that authentication is still enabled, and reads the state as root.
-async fn restored_state(backup: &Backup, revision: i64, authority: &Authority) -> State {
+pub(super) async fn restored_state(backup: &Backup, revision: i64, authority: &Authority) -> State {
     let (launch, url) = with_client_certificates(decklog_program(), authority);
     backup.restore_member(&launch, &["--revision", &revision.to_string()]).await.succeeds_with(&[]);
     let server = launch_as_root(launch, &url, authority).await;
@@ -159,12 +157,26 @@ async fn expired_tokens_are_replaced() {
     follower.wait_until_current().await;
     let (revision, state) = (put(&source, "key", "value").await, state_of(&source).await);
     put(&source, "key", "later").await;
-    backup.run(&["backup", "request-base", "URL"]).await.succeeds_with(&[]);
-    let is_written = async || follower.log().matches("wrote a full backup").count() >= 2;
-    until_within(DOWNLOAD_LIMIT, "the requested full backup exists", is_written).await;
+    follower.request_full_backup(&backup, 2).await;
     follower.stop().await;
     assert_eq!(spans(&backup).await, [[1..=revision + 1]]);
     assert_eq!(restored_state(&backup, revision, &authority).await, state);
+}
+
+/// A watch shows no TTLs, and etcd no longer knows the TTL of a lease that has ended.
+#[tokio::test]
+async fn a_lease_that_ends_before_its_lookup_is_restored_with_60_seconds() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let follower = Follower::start(&backup, &url, &[]).await;
+    follower.process.signal("STOP");
+    put_with_lease(&source.channel, 1, 5000).await;
+    let pairs = state_of(&source).await.pairs;
+    revoke(&source.channel, 1).await;
+    follower.process.signal("CONT");
+    follower.stop().await;
+    let restored = backup.restored_state(&["--revision", &pairs[0].mod_revision.to_string()]).await;
+    assert_eq!((restored.pairs, restored.leases), (pairs, vec![(1, 60)]));
+    assert_eq!(backup.restored_state(&[]).await.pairs, []);
 }
 
 #[tokio::test]

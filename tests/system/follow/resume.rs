@@ -10,10 +10,12 @@ use futures_util::{StreamExt, stream};
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
+use serde_json::Value;
 
 use super::{Follower, calls, ctl, etcd_and_target, spans};
 use crate::cluster::backup::{Backup, GAPS, pairs_at, put, state_of};
 use crate::support::peers::peer_or_skip;
+use crate::support::proxy::Proxy;
 use crate::support::seeds::{cases, seed};
 use crate::support::server::Server;
 
@@ -230,4 +232,47 @@ async fn an_oversized_response_becomes_a_gap() {
     assert_eq!((follower.metric(GAPS).await, calls(&source, "Watch").await), (1.0, 2.0));
     assert_eq!(spans(&backup).await, [[first..=first, large..=large]]);
     assert!(backup.restored_state(&[]).await == state_of(&source).await);
+}
+
+/// A proxy with a namespace hides other keys from the watch, which then skips revisions as if etcd had lost events.
+#[tokio::test]
+async fn a_revision_that_the_watch_skips_becomes_a_gap() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let proxy = Proxy::grpc(&[url], &["--namespace=visible/"]).await;
+    let follower = Follower::start(&backup, &proxy.url(), &[]).await;
+    put(&source, "hidden", "value").await;
+    let last = put(&source, "visible/key", "value").await;
+    follower.wait_for_log("the server sent revision 3 after revision 1").await;
+    follower.wait_until_current().await;
+    assert_eq!(follower.metric(GAPS).await, 1.0);
+    assert_eq!(spans(&backup).await, [[1..=1, last..=last]]);
+    assert_eq!(backup.restored_state(&[]).await, state_of(&source).await);
+}
+
+/// The new cluster repeats the saved history, so only its ID distinguishes it from the old one.
+#[tokio::test]
+async fn another_cluster_at_the_same_endpoint_is_not_backed_up() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let mut follower = Follower::start(&backup, &url, &[]).await;
+    let head = put(&source, "key", "shared").await;
+    follower.wait_until_current().await;
+
+    follower.process.signal("STOP");
+    let mut launch = source.kill();
+    fs::remove_dir_all(launch.data_dir()).expect("the directory exists");
+    launch.more_flags.push("--initial-cluster-token=other".to_owned());
+    let other = Server::launch(launch).await;
+    assert_eq!(put(&other, "key", "shared").await, head);
+    put(&other, "key", "other").await;
+    follower.process.signal("CONT");
+
+    let range: Value =
+        serde_json::from_str(&ctl(&other, "get key -w json").await).expect("the output is JSON");
+    let id = range["header"]["cluster_id"].as_u64().expect("a cluster ID");
+    follower.wait_for_log(&format!("the member belongs to cluster {id:x} instead of")).await;
+    follower.wait_for_log(&format!("restart this command with --accept-cluster {id:x}")).await;
+    follower.wait_for_status("/readyz", 503).await;
+    follower.stop().await;
+    assert_eq!(spans(&backup).await, [[1..=head]]);
+    assert_eq!(backup.restored_state(&[]).await.texts(), ["key=shared"]);
 }

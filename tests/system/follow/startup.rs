@@ -7,6 +7,7 @@ use super::{
     Follower, LONG_TIMEOUTS, calls, empty_target, enable_users, etcd, etcd_and_target, spans, tls_flags,
     with_client_certificates,
 };
+use crate::cluster::backup::s3::{S3, backup_at};
 use crate::cluster::backup::{Backup, KEY, put};
 use crate::support::ports::free_port;
 use crate::support::server::Server;
@@ -74,6 +75,20 @@ async fn wrong_paths_and_ports_are_explained() {
     backup.variables.push(("TMPDIR".into(), unwritable.path("tmp").into()));
     check_refused(&backup, &url, &[], &["TMPDIR"]).await;
     assert_eq!(calls(&source, "Snapshot").await, 0.0);
+}
+
+#[tokio::test]
+async fn wrong_s3_targets_are_explained() {
+    const FIX: &str = "check --to and the AWS_* variables";
+    let Some(s3) = S3::start("backup follow with a wrong S3 target").await else { return };
+    let Some((_source, url, _)) = etcd_and_target().await else { return };
+    let nowhere = format!("http://127.0.0.1:{}", free_port());
+    check_refused(&backup_at(&nowhere), &url, &[], &[&nowhere, "Connection refused", FIX]).await;
+    let mut backup = s3.backup();
+    check_refused(&backup, &url, &[], &["NoSuchBucket", FIX]).await;
+    backup.variables.push(("AWS_SECRET_ACCESS_KEY".into(), "mistyped".into()));
+    let line = check_refused(&backup, &url, &[], &["SignatureDoesNotMatch", FIX]).await;
+    assert!(!line.contains("mistyped"), "{line}");
 }
 
 #[tokio::test]

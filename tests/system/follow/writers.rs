@@ -3,7 +3,10 @@
 use decklog::wire::KeyValue;
 
 use super::{DOWNLOADS, Follower, LAST_SAVE, calls, check_unbroken, ctl, etcd_and_target, spans, start_load};
+use crate::cluster::backup::outages::FAILURES;
 use crate::cluster::backup::{Backup, pairs_at, put, state_of};
+use crate::support::bad_disk;
+use crate::support::libraries::library_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::until;
 
@@ -36,6 +39,29 @@ async fn two_followers_take_over_from_each_other() {
     }
     assert_eq!(calls(&source, "Snapshot").await, 1.0);
     check_unbroken(&backup, &source.channel, &revisions).await;
+}
+
+/// A save fsyncs the segment's file, publishes it, and fsyncs its directory. If only the last step fails, the segment
+/// exists although the save has failed, as it does when a response from S3 is lost.
+#[tokio::test]
+async fn a_segment_from_a_failed_save_is_not_mistaken_for_another_writer() {
+    let Some((source, url, mut backup)) = etcd_and_target().await else { return };
+    let library = library_or_skip("a follower with failing fsyncs", "bad_disk", backup.dir.path());
+    let Some(library) = library else { return };
+    backup.variables = bad_disk::variables(&library, backup.dir.path());
+    let (follower, _load) = (Follower::start(&backup, &url, &[]).await, start_load(&source.channel));
+    // Every save now fails. The first may fail at its file, but each later one fails at its directory.
+    bad_disk::inject(backup.dir.path(), "sync-error every 2", "backup/timeline-1/log");
+    let during = put(&source, "key", "during").await;
+    until("two saves fail", async || follower.metric(FAILURES).await >= 2.0).await;
+    backup.wait_until_saved(1, during).await;
+    bad_disk::clear(backup.dir.path());
+    let after = put(&source, "key", "after").await;
+    follower.wait_until_current().await;
+    assert!(!follower.log().contains(WAITING));
+    assert_eq!(calls(&source, "Watch").await, 1.0);
+    follower.stop().await;
+    check_unbroken(&backup, &source.channel, &[during, after]).await;
 }
 
 /// A member numbers its entries by raft index, so a follower must not continue a member's timeline.

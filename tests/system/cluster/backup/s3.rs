@@ -33,7 +33,7 @@ pub struct S3 {
 
 /// Returns a new backup at this S3 endpoint, with the test credentials. The secret ends with a line break, as secrets
 /// read from files often do.
-pub(super) fn backup_at(endpoint: &str) -> Backup {
+pub fn backup_at(endpoint: &str) -> Backup {
     let variables = [
         ("AWS_ENDPOINT_URL", endpoint),
         ("AWS_ENDPOINT_URL_S3", endpoint),
