@@ -146,6 +146,7 @@ macro_rules! encoded {
         }
 
         impl prost::Message for $name {
+            #[inline]
             fn encode_raw(&self, buf: &mut impl BufMut) {
                 buf.put_slice(&self.0);
             }
@@ -160,6 +161,7 @@ macro_rules! encoded {
                 append_field(&mut self.0, tag, wire_type, buf, context)
             }
 
+            #[inline]
             fn encoded_len(&self) -> usize {
                 self.0.len()
             }
