@@ -39,6 +39,27 @@ async fn the_next_full_backup_reveals_an_early_fork() {
     assert_eq!(backup.restored_state(&[]).await, state_of(&source).await);
 }
 
+/// Without a change log, a follower compares the keys of its full backup, which cannot show the last revision here.
+#[tokio::test]
+async fn a_fork_at_a_deletion_before_the_full_backup_is_not_continued() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    put(&source, "deleted", "shared").await;
+    let head = put(&source, "kept", "shared").await + 1;
+    ctl(&source, "del deleted").await;
+    Follower::start(&backup, &url, &[]).await.stop().await;
+    let launch = source.kill();
+    fs::remove_dir_all(launch.data_dir()).expect("the directory exists");
+    let source = Server::launch(launch).await;
+    put(&source, "deleted", "shared").await;
+    put(&source, "kept", "shared").await;
+    assert_eq!(put(&source, "fork", "first").await, head);
+    let last = put(&source, "fork", "second").await;
+
+    Follower::start(&backup, &url, &[]).await.stop().await;
+    assert_eq!(backup.restored_state(&[]).await, state_of(&source).await);
+    assert_eq!(spans(&backup).await, [[head..=head, last..=last]]);
+}
+
 /// Some etcd versions omit the compacted deletion from a watch, which must not count as another history.
 #[tokio::test]
 async fn a_compacted_deletion_at_the_head_starts_no_timeline() {

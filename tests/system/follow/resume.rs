@@ -19,8 +19,6 @@ use crate::support::proxy::Proxy;
 use crate::support::seeds::{cases, seed};
 use crate::support::server::Server;
 
-const BUMP: i64 = 1000;
-
 /// What happens to the source while the follower is absent. The *head* is the last saved revision.
 #[derive(Clone, Copy, Debug)]
 enum Change {
@@ -33,7 +31,10 @@ enum Change {
     /// The source is at the head's revision again, and even has an equal event there.
     RestoredUpToHead,
     RestoredAndOvertaken,
+    /// The bump is so small that writes and a compaction could explain it.
     RestoredAndBumped,
+    /// The bump is a billion, as etcd's manual advises. The source may be a restore drill.
+    RestoredAndBumpedFar,
     Emptied,
 }
 
@@ -44,7 +45,7 @@ enum Outcome {
     NewTimeline,
 }
 
-const RULES: [(Change, Outcome); 9] = [
+const RULES: [(Change, Outcome); 10] = [
     (Change::Restarted, Outcome::Continues),
     (Change::CompactedAtSavedDeletion, Outcome::Continues),
     (Change::CompactedAtHead, Outcome::Continues),
@@ -53,6 +54,7 @@ const RULES: [(Change, Outcome); 9] = [
     (Change::RestoredUpToHead, Outcome::NewTimeline),
     (Change::RestoredAndOvertaken, Outcome::NewTimeline),
     (Change::RestoredAndBumped, Outcome::Gap),
+    (Change::RestoredAndBumpedFar, Outcome::NewTimeline),
     (Change::Emptied, Outcome::NewTimeline),
 ];
 
@@ -163,7 +165,7 @@ impl Source {
 
     /// Restarts etcd with the data that `change` calls for. This also ends the watch of a frozen follower.
     async fn restart(self, change: Change, snapshot: &Path) -> Self {
-        let (launch, bump) = (self.server.kill(), format!("--bump-revision={BUMP}"));
+        let launch = self.server.kill();
         let delete = || fs::remove_dir_all(launch.data_dir()).expect("the directory exists");
         let restore = async |flags: &[&str]| {
             delete();
@@ -177,7 +179,10 @@ impl Source {
             Change::RestoredBelowHead | Change::RestoredUpToHead | Change::RestoredAndOvertaken => {
                 restore(&[]).await
             }
-            Change::RestoredAndBumped => restore(&[&bump, "--mark-compacted"]).await,
+            Change::RestoredAndBumped => restore(&["--bump-revision=1000", "--mark-compacted"]).await,
+            Change::RestoredAndBumpedFar => {
+                restore(&["--bump-revision=1000000000", "--mark-compacted"]).await
+            }
             Change::Emptied => delete(),
             _ => {}
         }
@@ -189,7 +194,8 @@ impl Source {
         let compact =
             async |revision| drop(ctl(&self.server, &format!("compact --physical {revision}")).await);
         match change {
-            Change::Restarted | Change::RestoredBelowHead | Change::RestoredAndBumped => {}
+            Change::Restarted | Change::RestoredBelowHead => {}
+            Change::RestoredAndBumped | Change::RestoredAndBumpedFar => {}
             Change::CompactedAtSavedDeletion => compact(head - 1).await,
             Change::CompactedAtHead => compact(head).await,
             Change::CompactedAtUnsavedDeletion => {
@@ -245,6 +251,8 @@ async fn a_revision_that_the_watch_skips_becomes_a_gap() {
     follower.wait_for_log("the server sent revision 3 after revision 1").await;
     follower.wait_until_current().await;
     assert_eq!(follower.metric(GAPS).await, 1.0);
+    // Only one further watch requests the missing revisions, because a large backlog can crash each member that loads it.
+    assert_eq!(source.metric("etcd_debugging_mvcc_events_total"), 2.0);
     assert_eq!(spans(&backup).await, [[1..=1, last..=last]]);
     assert_eq!(backup.restored_state(&[]).await, state_of(&source).await);
 }

@@ -4,6 +4,7 @@
 use std::collections::HashSet;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,6 +33,7 @@ pub(super) struct Feed {
     pub author: SegmentAuthor,
     recorder: Arc<Recorder>,
     state: watch::Sender<State>,
+    has_caught_up: AtomicBool,
 }
 
 struct State {
@@ -51,7 +53,7 @@ impl Feed {
         recorder.skip_to(position, Revision(start.revision));
         let state = State { position, revision: start.revision, recent_leases: None, is_closed: false };
         let author = SegmentAuthor { member: FOLLOWER_MEMBER, incarnation: rand::random() };
-        Self { connection, author, recorder, state: watch::Sender::new(state) }
+        Self { connection, author, recorder, state: watch::Sender::new(state), has_caught_up: false.into() }
     }
 
     /// Records the revisions of `watch` until it fails or the feed is closed. Returns the reason.
@@ -80,6 +82,11 @@ impl Feed {
     /// Returns the index of the last recorded entry.
     pub fn index(&self) -> u64 {
         self.state.borrow().position.index.0
+    }
+
+    /// Returns whether the watch has ever been current, which shows that the cluster could send its backlog.
+    pub fn has_caught_up(&self) -> bool {
+        self.has_caught_up.load(Ordering::Relaxed)
     }
 
     /// Waits until every write that was acknowledged before this call is recorded.
@@ -167,6 +174,7 @@ impl Feed {
         loop {
             let backlog = barrier.revision.saturating_sub(state.borrow_and_update().revision);
             if backlog <= 0 {
+                self.has_caught_up.store(true, Ordering::Relaxed);
                 return Ok(barrier);
             }
             // A burst of writes may briefly be in transit. A lasting backlog is one that etcd reads from its database.

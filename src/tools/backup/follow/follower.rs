@@ -17,7 +17,7 @@ use super::resume::{SavedHistory, Verdict};
 use super::waiting::{self, WaitOutcome};
 use super::watch::KeyWatch;
 use super::{Context, Error};
-use crate::backup::{RestorePoint, SegmentAuthor};
+use crate::backup::{REVISION_STEP, RestorePoint, SegmentAuthor};
 use crate::base::ids::{ClusterId, LogIndex, LogPosition, Revision};
 use crate::cluster::backup_writer::{
     AppenderParts, Continuation, MemberLineage, RecorderStart, SegmentAppender,
@@ -28,9 +28,6 @@ use crate::server::process;
 const MEMORY_BYTES: usize = 88 << 20;
 const MIN_RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 const MAX_RECONNECT_PAUSE: Duration = Duration::from_secs(3);
-/// After this many watches have failed to catch up, the backup continues after a gap. Each attempt makes etcd read the
-/// backlog again, and events that it has lost would never arrive.
-const MAX_CATCH_UPS: u32 = 3;
 
 struct Follower {
     context: &'static Context,
@@ -42,8 +39,9 @@ struct Follower {
     /// Until this process writes a segment or waits for another writer, a failure of the target is taken for a wrong
     /// setting, and ends the process.
     is_starting: bool,
-    /// The number of watches that have tried to continue the backup since one last caught up.
-    catch_ups: u32,
+    /// Whether the next watch may request the revisions since the head. If one attempt fails, the backup continues
+    /// after a gap: etcd loads the whole backlog into memory, so a retry could crash one member after another.
+    may_catch_up: bool,
     reconnect_pause: Duration,
 }
 
@@ -67,7 +65,7 @@ pub(super) fn run(context: &'static Context, mut connector: Connector) -> Result
     loop {
         let Err(error) = connected.and_then(|connection| follower.follow(&connection));
         if matches!(error, Error::Source(SourceError::TooLarge)) {
-            follower.catch_ups = MAX_CATCH_UPS;
+            follower.may_catch_up = false;
         }
         let monitor = &follower.appender.monitor;
         match error {
@@ -108,7 +106,7 @@ impl Follower {
             appender,
             own_author: None,
             is_starting: true,
-            catch_ups: 0,
+            may_catch_up: true,
             reconnect_pause: MIN_RECONNECT_PAUSE,
         }
     }
@@ -201,14 +199,17 @@ impl Follower {
         let Context { archive, runtime, .. } = self.context;
         let saved = SavedHistory::read(archive, &head.segment)?;
         let current = runtime.block_on(connection.barrier())?.revision;
-        self.catch_ups = self.catch_ups.saturating_add(1);
-        Ok(if current < head.segment.header.end.revision {
+        let may_catch_up = std::mem::take(&mut self.may_catch_up);
+        let backlog = current.saturating_sub(head.segment.header.end.revision);
+        // Only a restore bumps the revision this far. It may be a drill, whose data must not extend this timeline.
+        let is_bumped = backlog >= REVISION_STEP / 2;
+        Ok(if backlog < 0 || is_bumped {
             Verdict::Different
         } else if head.is_damaged {
             Verdict::Gap("the newest segment is damaged")
         } else if head.segment.key.is_none() && archive.key_id().is_some() {
             Verdict::Gap("encryption starts with a new full backup")
-        } else if self.catch_ups > MAX_CATCH_UPS {
+        } else if !may_catch_up {
             Verdict::Gap("the watch cannot catch up")
         } else {
             runtime.block_on(saved.compare(connection, current))?
@@ -218,7 +219,7 @@ impl Follower {
     /// Forgets the state of writing, because another process has continued the backup.
     fn resign(&mut self) {
         self.own_author = None;
-        self.catch_ups = 0;
+        self.may_catch_up = true;
         self.appender.maintenance.resign();
         self.report_progress();
     }

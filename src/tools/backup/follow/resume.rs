@@ -64,6 +64,10 @@ impl SavedHistory {
             history.add(
                 archive.last_part(&full_backup).or_else(|error| error.into_defect().map(|_| Bytes::new()))?,
             );
+            // A full backup has no deletions, and equal puts prove nothing about the revisions after them.
+            if !history.revisions.contains_key(&history.end) {
+                history.revisions.clear();
+            }
         }
         Ok(history)
     }

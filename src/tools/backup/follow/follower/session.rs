@@ -55,6 +55,7 @@ impl Follower {
         let result = session.run();
         context.health.writing.set(0);
         feed.close();
+        self.may_catch_up = feed.has_caught_up();
         self.full_backups.discard_snapshot();
         let reason = context.runtime.block_on(task).expect("a panic aborts the process");
         result.and(Err(reason.into()))
@@ -160,7 +161,6 @@ impl Session<'_> {
     /// Saves every write that was acknowledged before this call.
     fn save_current(&mut self) -> Result<Segment, Error> {
         let goal = self.follower.appender.confirmed_goal()?;
-        self.follower.catch_ups = 0;
         self.save(goal)
     }
 
