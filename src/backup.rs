@@ -11,6 +11,7 @@
 //! `docs/internals/backup.md` defines the other terms and lists the invariants.
 
 mod catalog;
+mod catch_up;
 mod change_log;
 mod choice;
 mod dates;

@@ -46,6 +46,11 @@ pub(crate) struct SegmentAuthor {
     pub incarnation: u64,
 }
 
+impl SegmentAuthor {
+    /// The member ID in the segments that `decklog backup follow` writes. No real member has it.
+    pub const FOLLOWER_MEMBER: u64 = 0;
+}
+
 /// Describes a change log segment. Does not hold its entries.
 #[derive(Clone, Debug)]
 pub(crate) struct Segment {
@@ -66,6 +71,10 @@ impl Segment {
 
     pub fn cluster(&self) -> Option<u64> {
         u64::from_str_radix(&self.header.cluster, 16).ok()
+    }
+
+    pub fn is_by_follower(&self) -> bool {
+        self.header.author.is_some_and(|author| author.member == SegmentAuthor::FOLLOWER_MEMBER)
     }
 
     /// Checks whether this segment starts a new run (a sequence of segments without missing entries), which means that

@@ -8,6 +8,7 @@
 //! timeline-T/base/SEGMENT/PART
 //! timeline-T/base/SEGMENT/manifest
 //! timeline-T/base-request-SEGMENT
+//! timeline-T/catch-up-SEGMENT
 //! ```
 
 /// Number of segments per directory. S3 lists this many names per response, so two requests find the newest segment.
@@ -15,6 +16,7 @@ const GROUP_SIZE: u64 = 1000;
 const TIMELINE: &str = "timeline-";
 const RESTORED: &str = "restored-";
 const REQUEST: &str = "base-request-";
+const CATCH_UP: &str = "catch-up-";
 pub(super) const MANIFEST: &str = "manifest";
 pub(super) const DOWNLOADS: &str = "downloads";
 
@@ -34,6 +36,15 @@ pub(super) fn request(timeline: u64, segment: u64) -> String {
 /// that was the newest at the time of the request.
 pub(super) fn requested_after(name: &str) -> Option<u64> {
     number(name.strip_prefix(REQUEST)?)
+}
+
+pub(super) fn catch_up(timeline: u64, segment: u64) -> String {
+    format!("{TIMELINE}{timeline}/{CATCH_UP}{segment:010}")
+}
+
+/// Parses the name of the claim of a catch-up, and returns the number of the segment from which that starts.
+pub(super) fn catch_up_after(name: &str) -> Option<u64> {
+    number(name.strip_prefix(CATCH_UP)?)
 }
 
 pub(super) fn restore_marker(revision: i64) -> String {

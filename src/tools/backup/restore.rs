@@ -11,7 +11,7 @@ use super::restore_report::RestoreReport;
 use super::scratch::{self, RestoreInput};
 use super::snapshot_file::{EntryChoice, SnapshotFile};
 use super::{Error, OpenBackup, ReadOptions, rescue, times, undo};
-use crate::backup::{BackupSummary, MAX_BUMP, Replay, RestoreTarget, Timeline};
+use crate::backup::{BackupSummary, MAX_BUMP, Replay, RestoreTarget, Segment, Timeline};
 use crate::config::{BackupLocation, Config};
 use crate::net::client::ConnectionArguments;
 use crate::server;
@@ -131,6 +131,13 @@ impl RestoreCommand {
             &format!("Found:  {description}, timeline {timeline}, keys: {keys}{end}"),
             json!({ "timeline": timeline, "revision": revision, "time": time, "keys": keys }),
         );
+        if selector.is_none() {
+            backup
+                .timelines
+                .iter()
+                .filter(|found| found.number == timeline)
+                .for_each(|found| self.note_gap(found));
+        }
         if is_undo {
             let implicit_end = selector.is_none().then_some(revision);
             return undo::Undo { implicit_end, ..self.undo() }.with_replay(&backup.archive, &replay);
@@ -172,6 +179,21 @@ impl RestoreCommand {
             overwrites: self.overwrite,
             is_dry_run: self.dry_run,
             implicit_end: None,
+        }
+    }
+
+    /// Reports the last gap in a timeline of `decklog backup follow`. Unlike a member, that command cannot prove that
+    /// the data after a gap descends from the data before it.
+    fn note_gap(&self, timeline: &Timeline) {
+        if let [.., before, _] = timeline.spans.as_slice()
+            && timeline.head.as_ref().is_some_and(Segment::is_by_follower)
+        {
+            self.report.note(&format!(
+                "Note:   the backup has a gap after {}. If the later data is from a clone or a restore drill, use \
+                 --revision {}",
+                times::describe_point(&before.end),
+                before.end.revision
+            ));
         }
     }
 

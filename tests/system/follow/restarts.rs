@@ -1,13 +1,18 @@
 //! Tests the edge cases of a follower's restart. `resume` covers the general rules.
 
 use std::fs;
+use std::ops::RangeInclusive;
+
+use futures_util::{StreamExt, stream};
 
 use super::{
     DOWNLOAD_LIMIT, Follower, LONG_TIMEOUTS, MISMATCH, calls, check_unbroken, ctl, etcd_and_target, spans,
 };
-use crate::cluster::backup::{put, state_of};
+use crate::cluster::backup::{Backup, put, state_of};
 use crate::support::server::Server;
 use crate::support::until::{until, until_within};
+
+const BACKLOG: i64 = 300;
 
 /// A follower compares only the last 100 revisions when it resumes.
 #[tokio::test]
@@ -112,4 +117,44 @@ async fn sigterm_before_the_first_segment_saves_the_received_writes() {
     assert!(!follower.log().contains("started the continuous backup"), "the follower has already saved");
     follower.stop().await;
     check_unbroken(&backup, &source.channel, &[missed, last]).await;
+}
+
+/// A large backlog can crash each member that loads it, so only one process may request it.
+#[tokio::test]
+async fn followers_that_start_together_catch_up_once() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let last = *write_backlog(&source, &url, &backup).await.end();
+    let (one, other) = tokio::join!(Follower::start(&backup, &url, &[]), Follower::start(&backup, &url, &[]));
+    check_backlog_was_sent_once(&source);
+    tokio::join!(one.stop(), other.stop());
+    check_unbroken(&backup, &source.channel, &[last - BACKLOG / 2, last]).await;
+}
+
+#[tokio::test]
+async fn a_follower_that_is_killed_while_catching_up_leaves_a_gap() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let (first, last) = write_backlog(&source, &url, &backup).await.into_inner();
+    let killed = Follower::spawn(&backup, &url, &LONG_TIMEOUTS);
+    until("etcd sends the backlog", async || sent_events(&source) >= BACKLOG).await;
+    drop(killed);
+    Follower::start(&backup, &url, &[]).await.stop().await;
+    check_backlog_was_sent_once(&source);
+    assert_eq!(spans(&backup).await, [[first..=first, last..=last]]);
+}
+
+/// Starts a backup, and then writes `BACKLOG` revisions without a follower. Returns the revisions from the saved one on.
+async fn write_backlog(source: &Server, url: &str, backup: &Backup) -> RangeInclusive<i64> {
+    let first = put(source, "key", "saved").await;
+    Follower::start(backup, url, &[]).await.stop().await;
+    stream::iter(0..BACKLOG).for_each_concurrent(50, async |_| _ = put(source, "key", "missed").await).await;
+    first..=first + BACKLOG
+}
+
+fn check_backlog_was_sent_once(source: &Server) {
+    let sent = sent_events(source);
+    assert!((BACKLOG..2 * BACKLOG).contains(&sent), "etcd has sent {sent} events");
+}
+
+fn sent_events(source: &Server) -> i64 {
+    source.metric("etcd_debugging_mvcc_events_total") as i64
 }

@@ -15,15 +15,13 @@ use super::connection::{Barrier, Connection};
 use super::error::SourceError;
 use super::health::Health;
 use super::leases::KnownLeases;
-use super::watch::{KeyWatch, MAX_BACKLOG, WatchedRevision};
+use super::watch::{KeyWatch, MAX_BACKLOG, SMALL_BACKLOG, WatchedRevision};
 use crate::backup::{RestorePoint, SegmentAuthor};
 use crate::base::ids::{LogIndex, LogPosition, Revision, Term};
 use crate::cluster::backup_writer::{Recorder, uptime};
 use crate::pipeline::apply::{AppliedEffects, AppliedEntry};
 use crate::storage::{Table, TableWrite};
 
-/// The member ID in the segments that `decklog backup follow` writes. No real member has it.
-pub(super) const FOLLOWER_MEMBER: u64 = 0;
 const BARRIER_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Feed {
@@ -33,7 +31,7 @@ pub(super) struct Feed {
     pub author: SegmentAuthor,
     recorder: Arc<Recorder>,
     state: watch::Sender<State>,
-    has_caught_up: AtomicBool,
+    is_catching_up: AtomicBool,
 }
 
 struct State {
@@ -52,8 +50,8 @@ impl Feed {
         let position = LogPosition { index: LogIndex(start.index), term: Term(0) };
         recorder.skip_to(position, Revision(start.revision));
         let state = State { position, revision: start.revision, recent_leases: None, is_closed: false };
-        let author = SegmentAuthor { member: FOLLOWER_MEMBER, incarnation: rand::random() };
-        Self { connection, author, recorder, state: watch::Sender::new(state), has_caught_up: false.into() }
+        let author = SegmentAuthor { member: SegmentAuthor::FOLLOWER_MEMBER, incarnation: rand::random() };
+        Self { connection, author, recorder, state: watch::Sender::new(state), is_catching_up: true.into() }
     }
 
     /// Records the revisions of `watch` until it fails or the feed is closed. Returns the reason.
@@ -84,9 +82,9 @@ impl Feed {
         self.state.borrow().position.index.0
     }
 
-    /// Returns whether the watch has ever been current, which shows that the cluster could send its backlog.
-    pub fn has_caught_up(&self) -> bool {
-        self.has_caught_up.load(Ordering::Relaxed)
+    /// Returns whether the watch has yet to receive a backlog. If it ends meanwhile, that backlog may be the cause.
+    pub fn is_catching_up(&self) -> bool {
+        self.is_catching_up.load(Ordering::Relaxed)
     }
 
     /// Waits until every write that was acknowledged before this call is recorded.
@@ -174,9 +172,10 @@ impl Feed {
         loop {
             let backlog = barrier.revision.saturating_sub(state.borrow_and_update().revision);
             if backlog <= 0 {
-                self.has_caught_up.store(true, Ordering::Relaxed);
+                self.is_catching_up.store(false, Ordering::Relaxed);
                 return Ok(barrier);
             }
+            self.is_catching_up.fetch_or(backlog > SMALL_BACKLOG, Ordering::Relaxed);
             // A burst of writes may briefly be in transit. A lasting backlog is one that etcd reads from its database.
             if backlog > MAX_BACKLOG && uptime() >= barrier.started + BARRIER_INTERVAL {
                 return Err(SourceError::Backlog(backlog));

@@ -15,7 +15,7 @@ use super::head::{Head, Listing};
 use super::host::ClientHost;
 use super::resume::{SavedHistory, Verdict};
 use super::waiting::{self, WaitOutcome};
-use super::watch::KeyWatch;
+use super::watch::{KeyWatch, SMALL_BACKLOG};
 use super::{Context, Error};
 use crate::backup::{REVISION_STEP, RestorePoint, SegmentAuthor};
 use crate::base::ids::{ClusterId, LogIndex, LogPosition, Revision};
@@ -137,11 +137,11 @@ impl Follower {
                 _ => return Ok(listing),
             };
             // Leaving a recorded timeline is reported as a fault, but a member's timeline is never continued.
-            if head.is_by_follower() {
+            if head.segment.is_by_follower() {
                 self.appender.record_head(&head.segment);
             }
             self.resign();
-            let writer = if head.is_by_follower() { "decklog backup follow" } else { "a member" };
+            let writer = if head.segment.is_by_follower() { "decklog backup follow" } else { "a member" };
             tracing::info!(
                 writer,
                 timeline = head.segment.timeline,
@@ -154,7 +154,7 @@ impl Follower {
     /// A starting process probably finds its predecessor's head. It opens a watch first and waits only before its first
     /// segment, so that the backlog does not grow into a gap.
     fn must_wait_for(&self, head: &Head) -> bool {
-        !head.is_by_follower() || (!self.is_starting && head.segment.header.author != self.own_author)
+        !head.segment.is_by_follower() || (!self.is_starting && head.segment.header.author != self.own_author)
     }
 
     /// Opens a watch, and decides whether it continues the head, follows a gap, or starts a timeline.
@@ -162,7 +162,7 @@ impl Follower {
         let runtime = &self.context.runtime;
         let mut continuation = Continuation::NewTimeline { timeline: listing.next_timeline, ancestor: None };
         // A member's entries have raft indexes and terms, which a client cannot continue.
-        if let Some(head) = listing.head.filter(Head::is_by_follower) {
+        if let Some(head) = listing.head.filter(|head| head.segment.is_by_follower()) {
             self.appender.record_head(&head.segment);
             self.own_author = head.segment.header.author;
             let start = head.segment.header.end;
@@ -199,7 +199,6 @@ impl Follower {
         let Context { archive, runtime, .. } = self.context;
         let saved = SavedHistory::read(archive, &head.segment)?;
         let current = runtime.block_on(connection.barrier())?.revision;
-        let may_catch_up = std::mem::take(&mut self.may_catch_up);
         let backlog = current.saturating_sub(head.segment.header.end.revision);
         // Only a restore bumps the revision this far. It may be a drill, whose data must not extend this timeline.
         let is_bumped = backlog >= REVISION_STEP / 2;
@@ -209,9 +208,12 @@ impl Follower {
             Verdict::Gap("the newest segment is damaged")
         } else if head.segment.key.is_none() && archive.key_id().is_some() {
             Verdict::Gap("encryption starts with a new full backup")
-        } else if !may_catch_up {
-            Verdict::Gap("the watch cannot catch up")
+        } else if !self.may_catch_up
+            || (backlog > SMALL_BACKLOG && !waiting::claim_catch_up(self.context, head)?)
+        {
+            Verdict::Gap("an earlier watch has failed to catch up")
         } else {
+            self.may_catch_up = false;
             runtime.block_on(saved.compare(connection, current))?
         })
     }

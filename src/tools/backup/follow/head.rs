@@ -1,6 +1,5 @@
 //! Finds the *head*, the newest segment that the backup has for the source cluster.
 
-use super::feed::FOLLOWER_MEMBER;
 use super::{Context, Error};
 use crate::backup::{self, Archive, ObjectDefect, Segment};
 
@@ -60,10 +59,6 @@ impl Listing {
 }
 
 impl Head {
-    pub fn is_by_follower(&self) -> bool {
-        self.segment.header.author.is_some_and(|author| author.member == FOLLOWER_MEMBER)
-    }
-
     /// Moves to the timeline's newest segment, and returns whether there was a newer one. In S3, probing names is much
     /// cheaper than listing them.
     pub fn advance(&mut self, archive: &Archive) -> Result<bool, backup::Error> {

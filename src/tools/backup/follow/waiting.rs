@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::connection::{Barrier, Connection};
 use super::head::Head;
 use super::resume::{SavedHistory, Verdict};
+use super::watch::SMALL_BACKLOG;
 use super::{Context, Error};
 use crate::cluster::backup_writer::uptime;
 
@@ -17,6 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const FOLLOWER_STALL: Duration = Duration::from_secs(6);
 /// Members save a segment at least every minute, so they count as no longer writing the backup after this long.
 const MEMBER_STALL: Duration = Duration::from_secs(75);
+/// A process that has claimed a catch-up counts as failed if it saves no segment for this long. A starting process waits
+/// for `FOLLOWER_STALL` before its first one.
+const CATCH_UP_STALL: Duration = Duration::from_secs(15);
 /// How often the revisions in new segments are compared with the cluster.
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(15);
 /// A writer is *behind* once this many new segments have failed to reach a revision that the cluster had before them.
@@ -58,7 +62,7 @@ pub(super) fn wait(
         if barrier.revision < revision {
             return Ok(foreign);
         }
-        let max_stall = if head.is_by_follower() { FOLLOWER_STALL } else { MEMBER_STALL };
+        let max_stall = if head.segment.is_by_follower() { FOLLOWER_STALL } else { MEMBER_STALL };
         if has_advanced {
             advanced_at = Instant::now();
             lag.add_segment(revision, barrier);
@@ -68,8 +72,10 @@ pub(super) fn wait(
         if lag.is_behind() && uptime() >= lag.awaited.started + MAX_LAG {
             return Ok(foreign);
         }
-        // Compare only a segment that has just appeared, so that etcd has few later revisions to send.
-        if has_advanced && revision > compared_revision && advanced_at >= next_comparison {
+        // A comparison makes etcd load all later revisions, so there must be few. On a busier cluster, the checks of the
+        // revision above reveal a clone.
+        let is_recent = has_advanced && barrier.revision.saturating_sub(revision) <= SMALL_BACKLOG;
+        if is_recent && revision > compared_revision && advanced_at >= next_comparison {
             let saved = SavedHistory::read(archive, &head.segment)?.after(compared_revision);
             if let Verdict::Different = runtime.block_on(saved.compare(connection, barrier.revision))? {
                 return Ok(foreign);
@@ -84,6 +90,26 @@ pub(super) fn wait(
         health.add_barrier(barrier);
         thread::park_timeout(POLL_INTERVAL);
     }
+}
+
+/// Claims the catch-up from `head`. If it is already claimed, waits for its result, and returns `false` if it has failed.
+///
+/// # Errors
+/// `OtherWriter` if another process continues the backup meanwhile.
+pub(super) fn claim_catch_up(context: &Context, head: &Head) -> Result<bool, Error> {
+    if context.archive.claim_catch_up(&head.segment)? {
+        return Ok(true);
+    }
+    tracing::info!("waiting while another process may be catching up");
+    let started = Instant::now();
+    while started.elapsed() < CATCH_UP_STALL {
+        thread::park_timeout(POLL_INTERVAL);
+        context.check_running()?;
+        if context.archive.has_segment(head.segment.timeline, head.segment.number + 1)? {
+            return Err(Error::OtherWriter);
+        }
+    }
+    Ok(false)
 }
 
 /// Tracks whether another process's segments keep up with this process's cluster.

@@ -53,9 +53,16 @@ impl Follower {
         let mut session =
             Session { follower: self, feed: feed.clone(), continuation, saved_at: None, is_in_doubt: false };
         let result = session.run();
+        let Session { continuation, .. } = session;
         context.health.writing.set(0);
         feed.close();
-        self.may_catch_up = feed.has_caught_up();
+        self.may_catch_up = !feed.is_catching_up();
+        // Keep other processes, too, from requesting a backlog that may have crashed this watch's member.
+        if let Some(head) = continuation.previous().filter(|_| !self.may_catch_up)
+            && let Err(error) = context.archive.claim_catch_up(head)
+        {
+            self.appender.monitor.report_failure("cannot record a failed catch-up", &error);
+        }
         self.full_backups.discard_snapshot();
         let reason = context.runtime.block_on(task).expect("a panic aborts the process");
         result.and(Err(reason.into()))
