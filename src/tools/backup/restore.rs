@@ -11,7 +11,7 @@ use super::restore_report::RestoreReport;
 use super::scratch::{self, RestoreInput};
 use super::snapshot_file::{EntryChoice, SnapshotFile};
 use super::{Error, OpenBackup, ReadOptions, rescue, times, undo};
-use crate::backup::{BackupSummary, MAX_BUMP, Replay, RestoreTarget, Segment, Timeline};
+use crate::backup::{BackupSummary, FullBackup, MAX_BUMP, Replay, RestoreTarget, Segment, Timeline};
 use crate::config::{BackupLocation, Config};
 use crate::net::client::ConnectionArguments;
 use crate::server;
@@ -131,13 +131,7 @@ impl RestoreCommand {
             &format!("Found:  {description}, timeline {timeline}, keys: {keys}{end}"),
             json!({ "timeline": timeline, "revision": revision, "time": time, "keys": keys }),
         );
-        if selector.is_none() {
-            backup
-                .timelines
-                .iter()
-                .filter(|found| found.number == timeline)
-                .for_each(|found| self.note_gap(found));
-        }
+        self.note_gap_before(&replay.full_backup, &backup.timelines);
         if is_undo {
             let implicit_end = selector.is_none().then_some(revision);
             return undo::Undo { implicit_end, ..self.undo() }.with_replay(&backup.archive, &replay);
@@ -182,10 +176,11 @@ impl RestoreCommand {
         }
     }
 
-    /// Reports the last gap in a timeline of `decklog backup follow`. Unlike a member, that command cannot prove that
-    /// the data after a gap descends from the data before it.
-    fn note_gap(&self, timeline: &Timeline) {
-        if let [.., before, _] = timeline.spans.as_slice()
+    /// Reports the last gap before `full_backup` if `decklog backup follow` writes its timeline. Unlike a member, that
+    /// command cannot prove that the data after a gap descends from the data before it.
+    fn note_gap_before(&self, full_backup: &FullBackup, timelines: &[Timeline]) {
+        if let Some(timeline) = timelines.iter().find(|timeline| timeline.number == full_backup.timeline)
+            && let Some(before) = timeline.spans.iter().rfind(|span| span.last_segment < full_backup.number)
             && timeline.head.as_ref().is_some_and(Segment::is_by_follower)
         {
             self.report.note(&format!(

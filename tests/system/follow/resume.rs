@@ -224,7 +224,11 @@ async fn a_long_backlog_becomes_a_gap() {
     assert!(source.metric("etcd_debugging_mvcc_events_total") < 1000.0, "etcd has sent the backlog");
     assert_eq!(spans(&backup).await, [[first..=first, last..=last]]);
     backup.restore(&["--dry-run", "--revision=5000"]).await.fails_with(&["has a gap"]);
-    backup.restore(&["--dry-run"]).await.succeeds_with(&["has a gap", &format!("use --revision {first}")]);
+    let note = format!("restore drill, use --revision {first}");
+    backup.restore(&["--dry-run"]).await.succeeds_with(&[&note]);
+    backup.restore(&["--dry-run", &format!("--revision={last}")]).await.succeeds_with(&[&note]);
+    let before = backup.restore(&["--dry-run", &format!("--revision={first}")]).await;
+    assert!(!before.succeeds_with(&[]).text.contains(&note), "{}", before.text);
     assert_eq!(backup.restored_state(&[]).await, state_of(&source).await);
 }
 
