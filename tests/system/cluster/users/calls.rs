@@ -168,11 +168,13 @@ fn members(peer_url: &str) -> Vec<Call> {
             "",
             &pb::MemberAddRequest { peer_ur_ls: urls.clone(), is_learner: false },
         ),
+        // etcd can drop a membership change that directly follows another, and then never responds. The alarm calls go
+        // through the raft log, so each of them waits until raft has registered the previous change as applied.
+        call("/etcdserverpb.Maintenance/Alarm", "list", &alarm(pb::alarm_request::AlarmAction::Get)),
         call("/etcdserverpb.Cluster/MemberRemove", "", &pb::MemberRemoveRequest { id }),
+        call("/etcdserverpb.Maintenance/Alarm", "off", &alarm(pb::alarm_request::AlarmAction::Deactivate)),
         call("/etcdserverpb.Cluster/MemberUpdate", "", &pb::MemberUpdateRequest { id, peer_ur_ls: urls }),
         call("/etcdserverpb.Cluster/MemberPromote", "", &pb::MemberPromoteRequest { id }),
-        call("/etcdserverpb.Maintenance/Alarm", "list", &alarm(pb::alarm_request::AlarmAction::Get)),
-        call("/etcdserverpb.Maintenance/Alarm", "off", &alarm(pb::alarm_request::AlarmAction::Deactivate)),
         call("/etcdserverpb.Maintenance/Status", "", &pb::StatusRequest {}),
         call("/etcdserverpb.Maintenance/Defragment", "", &pb::DefragmentRequest {}),
         call("/etcdserverpb.Maintenance/Hash", "", &pb::HashRequest {}),
