@@ -5,22 +5,47 @@
 
 use bytes::Bytes;
 
-use super::{Archive, Error, Segment, names};
+use super::{Archive, Error, names};
 
 impl Archive {
-    /// Claims the catch-up on the revisions after `head`. Returns `false` if it was already claimed.
-    pub fn claim_catch_up(&self, head: &Segment) -> Result<bool, Error> {
+    /// Claims the catch-up on the revisions after a segment. Returns `false` if it was already claimed, or if the
+    /// segment is gone.
+    pub fn claim_catch_up(&self, timeline: u64, segment: u64) -> Result<bool, Error> {
+        // If the target's volume is unmounted, the marker would recreate its directory on the local disk.
+        if !self.has_segment(timeline, segment)? {
+            return Ok(false);
+        }
         let text =
             Bytes::from_static(b"decklog backup follow has requested the revisions after this segment.\n");
-        match self.target.create(&names::catch_up(head.timeline, head.number), text) {
+        match self.target.create(&names::catch_up(timeline, segment), text) {
             Err(Error::Exists(_)) => return Ok(false),
             created => created?,
         }
         // A target that forbids deletions can still accept a backup, and pruning already reports that condition.
-        let directory = names::timeline(head.timeline);
-        if let Err(error) = self.remove_before(&directory, names::catch_up_after, head.number) {
+        let directory = names::timeline(timeline);
+        if let Err(error) = self.remove_before(&directory, names::catch_up_after, segment) {
             tracing::debug!(%error, "cannot remove old claims of catch-ups");
         }
         Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{AwsVariables, BackupLocation};
+
+    #[test]
+    fn a_catch_up_is_claimed_once_and_never_recreates_the_target() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("backup");
+        let archive = Archive::open(&BackupLocation::Directory(path.clone()), None, &AwsVariables::default())
+            .expect("the settings are valid");
+        let claim = || archive.claim_catch_up(1, 7).expect("the directory is accessible");
+        assert!(!claim());
+        assert!(!path.exists());
+
+        archive.target.create(&names::segment(1, 7), Bytes::new()).expect("the directory is writable");
+        assert_eq!([claim(), claim()], [true, false]);
     }
 }

@@ -97,7 +97,7 @@ pub(super) fn wait(
 /// # Errors
 /// `OtherWriter` if another process continues the backup meanwhile.
 pub(super) fn claim_catch_up(context: &Context, head: &Head) -> Result<bool, Error> {
-    if context.archive.claim_catch_up(&head.segment)? {
+    if context.archive.claim_catch_up(head.segment.timeline, head.segment.number)? {
         return Ok(true);
     }
     tracing::info!("waiting while another process may be catching up");

@@ -59,7 +59,7 @@ impl Follower {
         self.may_catch_up = !feed.is_catching_up();
         // Keep other processes, too, from requesting a backlog that may have crashed this watch's member.
         if let Some(head) = continuation.previous().filter(|_| !self.may_catch_up)
-            && let Err(error) = context.archive.claim_catch_up(head)
+            && let Err(error) = context.archive.claim_catch_up(head.timeline, head.number)
         {
             self.appender.monitor.report_failure("cannot record a failed catch-up", &error);
         }
