@@ -70,7 +70,7 @@ pub use write::{Keyspace, Operations, Publication, TxnWrite};
 
 use crate::base::ids::FullRevision;
 use crate::storage;
-use crate::wire::{EncodedKeyValue, KeyValue, MessageTooLong};
+use crate::wire::{EncodedKeyValue, KeyValue, MessageTooLong, PairView};
 
 /// Why a read failed.
 #[derive(Debug, thiserror::Error)]
@@ -128,4 +128,10 @@ impl Change {
 
 fn decode(stored: &storage::StoredChange) -> Result<KeyValue, Error> {
     prost::Message::decode(stored.pair.clone()).map_err(|source| Error::DamagedPair { at: stored.at, source })
+}
+
+fn key_of(stored: &storage::StoredChange) -> Result<&[u8], Error> {
+    let pair =
+        PairView::decode(&stored.pair).map_err(|source| Error::DamagedPair { at: stored.at, source })?;
+    Ok(pair.key)
 }

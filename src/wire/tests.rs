@@ -77,6 +77,19 @@ proptest! {
         prop_assert!(damaged.starts_with(before) && damaged.ends_with(after));
     }
 
+    #[test]
+    fn a_view_of_a_pair_matches_its_decoding(pairs in [pair(), pair()], at in any::<prop::sample::Index>(), change in any::<u8>(), cut in 0usize..9) {
+        // In concatenated messages, the last occurrence of each field counts.
+        let repeated = pairs.each_ref().map(Message::encode_to_vec).concat();
+        for bytes in [pairs[0].encode_to_vec(), repeated.clone(), damaged(repeated, at, change, cut)] {
+            let decoded = KeyValue::decode(bytes.as_slice()).ok();
+            let expected = decoded.as_ref().map(|&KeyValue { ref key, create_revision, mod_revision, version, lease, .. }| {
+                PairView { key, create_revision, mod_revision, version, lease }
+            });
+            prop_assert_eq!(PairView::decode(&bytes).ok(), expected);
+        }
+    }
+
     /// An invalid pair is detected when it is decoded, and causes no panic.
     #[test]
     fn any_bytes_are_decoded_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {

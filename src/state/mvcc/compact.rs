@@ -10,7 +10,7 @@ use super::compaction_hashes::{HashGuard, IncompleteHash};
 use super::digests::{Census, Digest, DigestRewrite};
 use super::read::{Reader, Snapshot, View};
 use super::write::{COMPACT_FINISHED, COMPACT_SCHEDULED, Keyspace, meta};
-use super::{Error, decode};
+use super::{Error, key_of};
 use crate::base::ids::{FullRevision, Revision};
 use crate::storage::{Effort, Removal, Store, TableWrite};
 
@@ -197,11 +197,11 @@ impl Compaction {
         let removal = Removal { ranges: &to_read, from, through, limit, effort };
         // HashKV covers changes that are about to be removed, so a single pass both hashes and removes. Revision ranges
         // with nothing to remove are not read; their precomputed checksums (digests) are added to the hash instead.
-        let next = view.backend.store.remove(&removal, &mut |stored| match decode(stored) {
-            Ok(pair) => {
+        let next = view.backend.store.remove(&removal, &mut |stored| match key_of(stored) {
+            Ok(key) => {
                 rewrite
                     .skip_to(stored.at, |digest| guards.iter_mut().for_each(|hash| hash.add_digest(digest)));
-                let kept = view.keeps(stored.at, &pair.key);
+                let kept = view.keeps(stored.at, key);
                 if kept {
                     rewrite.add(stored);
                 } else if self.pass == Pass::Partial {
@@ -212,10 +212,10 @@ impl Compaction {
                     // decides which changes that hash includes.
                     hash.add(stored, |index| match index.compacted == through {
                         true => kept,
-                        false => index.keeps(stored.at, &pair.key),
+                        false => index.keeps(stored.at, key),
                     });
                 }
-                let is_new = |previous| survived(view, previous, stored.at, &pair.key);
+                let is_new = |previous| survived(view, previous, stored.at, key);
                 removed += u64::from(!kept && self.previous_partial.is_none_or(is_new));
                 kept || effort != Effort::Full && stored.tombstone
             }

@@ -15,7 +15,7 @@ use super::digests::Digest;
 use super::hash::{self, HashKv};
 use super::read::View;
 use super::tree::Tree;
-use super::{Error, decode};
+use super::{Error, key_of};
 use crate::base::ids::{FullRevision, Revision};
 use crate::storage::{self, StoredChange, Table, TableWrite};
 
@@ -225,9 +225,9 @@ impl IncompleteHash {
         let (before, revision) = (*guard.progress, self.index.compacted);
         let mut failed = None;
         let end = FullRevision::start_of(Revision(revision.0 + 1));
-        let read = self.index.backend.changes(before.next, end, &mut |stored| match decode(stored) {
-            Ok(pair) => {
-                guard.add(stored, |index| index.keeps(stored.at, &pair.key));
+        let read = self.index.backend.changes(before.next, end, &mut |stored| match key_of(stored) {
+            Ok(key) => {
+                guard.add(stored, |index| index.keeps(stored.at, key));
                 ControlFlow::Continue(())
             }
             Err(error) => {

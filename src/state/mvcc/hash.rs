@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::history::History;
 use super::read::{Reader, Snapshot};
-use super::{Error, decode, etcd_pair};
+use super::{Error, etcd_pair, key_of};
 use crate::base::ids::{FullRevision, Revision};
 use crate::storage::StoredChange;
 
@@ -141,8 +141,8 @@ impl Snapshot {
         if stored.tombstone && stored.at.main == scope.compacted {
             return Ok(false);
         }
-        let key = decode(stored)?.key;
-        let Some(history) = self.view.tree.get(&key) else {
+        let key = key_of(stored)?;
+        let Some(history) = self.view.tree.get(key) else {
             return Ok(false);
         };
         Ok(if scope.any_live {

@@ -159,6 +159,11 @@ impl OlderVersions {
         self.runs.is_empty()
     }
 
+    /// Returns the key number of each version.
+    pub fn keys(&self) -> impl Iterator<Item = KeyNumber> {
+        self.runs.iter().flat_map(|run| run.iter()).map(|old| old.key)
+    }
+
     /// Returns the superseded versions of `key`, oldest first, as one slice for each run (sorted array) of versions.
     fn in_each_run(&self, key: KeyNumber) -> impl DoubleEndedIterator<Item = &[OldVersion]> {
         self.runs.iter().filter_map(move |run| {

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use prost::Message;
 
 use super::Error;
 use super::compaction_hashes::{self, CompactionHashes};
@@ -17,7 +16,7 @@ use super::tree::TreeBuilder;
 use super::write::{COMPACT_FINISHED, COMPACT_SCHEDULED, Keyspace, Operations, REVISION};
 use crate::base::ids::{FullRevision, LeaseId, Revision};
 use crate::storage::{self, OutlinedChange, Store, Table};
-use crate::wire::PairBuffer;
+use crate::wire::PairView;
 
 /// An upper bound on stored revisions. No real store reaches it, and rejecting larger values keeps later revisions from
 /// overflowing.
@@ -66,8 +65,6 @@ impl Keyspace {
 /// Builds the index of a key space from the changes in a store.
 #[derive(Default)]
 pub struct Recovery {
-    /// A reusable buffer for decoding the pair of each change.
-    pair: PairBuffer,
     tree: TreeBuilder,
     leased_keys: LeasedKeys,
     last: FullRevision,
@@ -83,19 +80,18 @@ impl Recovery {
     }
 
     fn try_add(&mut self, stored: OutlinedChange<'_>) -> Result<(), Error> {
-        let pair = &mut self.pair;
-        pair.clear();
-        pair.merge(stored.pair).map_err(|source| Error::DamagedPair { at: stored.at, source })?;
+        let pair =
+            PairView::decode(stored.pair).map_err(|source| Error::DamagedPair { at: stored.at, source })?;
         check_pair(stored, pair)?;
         self.last = stored.at;
-        self.leased_keys.attach(&pair.key, LeaseId(if stored.tombstone { 0 } else { pair.lease }));
+        self.leased_keys.attach(pair.key, LeaseId(if stored.tombstone { 0 } else { pair.lease }));
         if stored.tombstone {
-            self.tree.push(&pair.key, Version::tombstone(stored.at));
+            self.tree.push(pair.key, Version::tombstone(stored.at));
             return Ok(());
         }
         let created = Revision(pair.create_revision);
         let version = Version::put(stored.at, stored.pair_bytes, created, pair.version);
-        self.tree.push(&pair.key, version);
+        self.tree.push(pair.key, version);
         Ok(())
     }
 
@@ -149,10 +145,9 @@ impl Recovery {
             hashes,
             physical_compaction: (-1).into(),
         };
-        // Schedule one more pruning pass over the index, because the store may have held changes that a compaction
-        // dropped.
+        // Even after a finished compaction, an imported store may hold dropped changes. Pruning those can wait.
         let keyspace = Keyspace {
-            prune_from: scheduled.map(|_| Vec::new()),
+            prune_from: scheduled.filter(|_| scheduled <= finished).map(|_| Vec::new()),
             view,
             shared: Arc::new(SharedOwner::new(shared)),
             pending: Vec::new(),
@@ -171,7 +166,7 @@ impl Recovery {
 
 /// Checks that a pair's mod revision matches the revision at which it is stored, and that its create revision and
 /// version are possible at that revision.
-fn check_pair(stored: OutlinedChange<'_>, pair: &PairBuffer) -> Result<(), Error> {
+fn check_pair(stored: OutlinedChange<'_>, pair: PairView<'_>) -> Result<(), Error> {
     let main = stored.at.main.0;
     let is_valid = stored.tombstone
         || (pair.mod_revision == main
@@ -214,6 +209,8 @@ fn revision_row(meta: &HashMap<Bytes, Bytes>, row: &'static [u8]) -> Result<Opti
 
 #[cfg(test)]
 mod tests {
+    use prost::Message;
+
     use super::*;
     use crate::base::ids::{LogIndex, LogPosition, Term};
     use crate::storage::{MemoryStore, StoreBatch, StoredChange, TableWrite};

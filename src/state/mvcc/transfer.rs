@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use super::compaction_hashes::LARGE_STORE_BYTES;
 use super::read::Snapshot;
 use super::write::{COMPACT_FINISHED, COMPACT_SCHEDULED, Keyspace, REVISION, meta};
-use super::{Error, decode};
+use super::{Error, key_of};
 use crate::base::ids::{FullRevision, Revision};
 use crate::base::yielding::YieldCounter;
 use crate::storage::{StoredChange, TableWrite};
@@ -140,7 +140,7 @@ impl Snapshot {
     /// key. All slices together contain `live_keys` changes.
     pub(crate) fn live_slice(&self, from: FullRevision, bytes: usize) -> Result<ChangeSlice, Error> {
         self.slice_where(from, bytes, |stored| {
-            let newest = self.view.tree.get(&decode(stored)?.key).map(|history| history.newest.modified());
+            let newest = self.view.tree.get(key_of(stored)?).map(|history| history.newest.modified());
             Ok(!stored.tombstone && newest == Some(stored.at))
         })
     }
@@ -168,7 +168,7 @@ impl Snapshot {
 
     fn keeps(&self, stored: &StoredChange) -> Result<bool, Error> {
         // Most changes are newer than the compacted revision, so they are kept and need not be decoded.
-        Ok(stored.at.main > self.view.compacted || self.view.keeps(stored.at, &decode(stored)?.key))
+        Ok(stored.at.main > self.view.compacted || self.view.keeps(stored.at, key_of(stored)?))
     }
 
     /// Counts the changes in the index that survive the snapshot's newest compaction. Reading the whole snapshot with

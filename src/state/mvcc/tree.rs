@@ -8,6 +8,7 @@
 mod builder;
 mod count;
 mod leaf;
+mod pruning;
 
 use std::sync::Arc;
 
@@ -93,29 +94,8 @@ impl Tree {
     pub fn push(&mut self, key: &[u8], next: impl FnOnce(Option<Version>) -> Version) -> Version {
         let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Leaf::default())));
         let Pushed { version, split, .. } = push_into(root, key, next);
-        if let Some(right) = split {
-            let left = root.clone();
-            let mut inner = Inner::default();
-            inner.insert(0, &[], left);
-            inner.insert(1, &right.low, right.node);
-            self.root = Some(Arc::new(Node::Inner(inner)));
-        }
+        split.into_iter().for_each(|right| add_level(root, right));
         version
-    }
-
-    /// Applies a compaction at `revision` to the leaf that holds `from`. Returns the start key of the next leaf that
-    /// may need compacting, or `None` at the end.
-    pub fn compact_leaf(&mut self, from: &[u8], revision: Revision) -> Option<Vec<u8>> {
-        let mut root = self.root.take()?;
-        let mut next = None;
-        compact_subtree(&mut root, from, revision, &mut next);
-        while let Node::Inner(inner) = &*root
-            && inner.children.len() == 1
-        {
-            root = inner.children[0].clone();
-        }
-        self.root = (!root.is_empty()).then_some(root);
-        next
     }
 
     /// Iterates over the keys in `from..to` with their versions, in order. Without `to`, the range has no end.
@@ -380,6 +360,14 @@ impl Inner {
     }
 }
 
+/// Replaces a root that was split with a new root above both halves.
+fn add_level(root: &mut Arc<Node>, right: Split) {
+    let mut inner = Inner::default();
+    inner.insert(0, &[], root.clone());
+    inner.insert(1, &right.low, right.node);
+    *root = Arc::new(Node::Inner(inner));
+}
+
 /// Adds a version of `key`, built by `next` from the newest one, to the subtree at `node`. Copies shared nodes on the
 /// path.
 fn push_into(node: &mut Arc<Node>, key: &[u8], next: impl FnOnce(Option<Version>) -> Version) -> Pushed {
@@ -440,50 +428,6 @@ fn split_inner(inner: &mut Inner) -> Option<Split> {
     }
     let right = inner.split_off(INNER_CHILDREN / 2);
     Some(Split { low: right.lower_bounds.get(0).to_vec(), node: Arc::new(Node::Inner(right)) })
-}
-
-/// Compacts the leaf that holds `from`, and returns whether it changed. Unchanged nodes are not copied.
-fn compact_subtree(
-    node: &mut Arc<Node>,
-    from: &[u8],
-    revision: Revision,
-    next: &mut Option<Vec<u8>>,
-) -> bool {
-    match &**node {
-        Node::Leaf(leaf) => {
-            let changes = leaf.compaction(revision);
-            if changes.is_empty() {
-                return false;
-            }
-            if let Node::Leaf(leaf) = Arc::make_mut(node) {
-                leaf.apply_compaction(&changes);
-            }
-            true
-        }
-        Node::Inner(inner) => {
-            let at = inner.child_of(from);
-            // Skip leaves without old versions or tombstones, which are the majority in a large store.
-            let is_clean =
-                |child: &usize| matches!(&*inner.children[*child], Node::Leaf(leaf) if !leaf.has_history());
-            if let Some(following) = (at + 1..inner.children.len()).find(|child| !is_clean(child)) {
-                *next = Some(inner.lower_bounds.get(following).to_vec());
-            }
-            let mut child = inner.children[at].clone();
-            if !compact_subtree(&mut child, from, revision, next) {
-                return false;
-            }
-            if let Node::Inner(inner) = Arc::make_mut(node) {
-                inner.stats[at] = child.stats();
-                inner.children[at] = child;
-                if inner.children[at].is_empty() {
-                    inner.remove(at);
-                } else if inner.children[at].is_small() {
-                    inner.merge(at);
-                }
-            }
-            true
-        }
-    }
 }
 
 #[cfg(test)]

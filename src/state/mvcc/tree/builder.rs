@@ -1,21 +1,23 @@
-//! Builds the index at startup. For a large store, a second thread inserts versions while the first keeps reading.
+//! Builds the index at startup. Versions are inserted in sorted batches, so that neighbouring keys share one descent of
+//! the tree. For a large store, a second thread inserts the batches while the first keeps reading.
 
+use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
 use super::super::history::Version;
-use super::Tree;
+use super::leaf::Leaf;
+use super::{Inner, Node, Split, Tree, add_level, split_inner, split_leaf};
 
-/// The number of versions inserted before a second thread is started. A smaller index does not justify one.
-const INLINE_VERSIONS: usize = if cfg!(test) { 50 } else { 1 << 16 };
-const BATCH_BYTES: usize = if cfg!(test) { 100 } else { 256 << 10 };
-const QUEUED_BATCHES: usize = 16;
+const BATCH_BYTES: usize = if cfg!(test) { 4 << 10 } else { 1 << 20 };
+const QUEUED_BATCHES: usize = 2;
+
+type KeyVersion<'a> = (&'a [u8], Version);
 
 #[derive(Default)]
 pub struct TreeBuilder {
     /// The index built before the second inserting thread started. That thread continues on a clone of this tree.
     tree: Tree,
-    count: usize,
     batch: VersionBatch,
     thread: Option<(SyncSender<VersionBatch>, JoinHandle<Tree>)>,
 }
@@ -30,27 +32,26 @@ struct VersionBatch {
 impl TreeBuilder {
     /// Adds the next version of a key.
     pub fn push(&mut self, key: &[u8], version: Version) {
-        let Some((batches, _)) = &self.thread else {
-            self.tree.push(key, |_| version);
-            self.count += 1;
-            if self.count == INLINE_VERSIONS {
-                self.start_thread();
-            }
-            return;
-        };
         self.batch.keys.extend_from_slice(key);
         self.batch.versions.push((self.batch.keys.len(), version));
-        if self.batch.keys.len() + size_of_val(&*self.batch.versions) >= BATCH_BYTES {
-            batches.send(std::mem::take(&mut self.batch)).expect("the thread of the index is running");
+        if self.batch.keys.len() + size_of_val(&*self.batch.versions) < BATCH_BYTES {
+            return;
+        }
+        if self.thread.is_none() {
+            self.start_thread();
+        }
+        let batch = std::mem::take(&mut self.batch);
+        match &self.thread {
+            Some((batches, _)) => batches.send(batch).expect("the thread of the index is running"),
+            None => batch.add_to(&mut self.tree),
         }
     }
 
     pub fn finish(self) -> Tree {
-        let Some((batches, thread)) = self.thread else {
-            return self.tree;
-        };
-        drop(batches);
-        let mut tree = thread.join().expect("the thread of the index has not panicked");
+        let mut tree = self.thread.map_or(self.tree, |(batches, thread)| {
+            drop(batches);
+            thread.join().expect("the thread of the index has not panicked")
+        });
         self.batch.add_to(&mut tree);
         tree
     }
@@ -72,34 +73,60 @@ impl TreeBuilder {
 impl VersionBatch {
     fn add_to(self, tree: &mut Tree) {
         let mut start = 0;
-        for (end, version) in self.versions {
-            tree.push(&self.keys[std::mem::replace(&mut start, end)..end], |_| version);
+        let with_key = |(end, version)| (&self.keys[std::mem::replace(&mut start, end)..end], version);
+        let mut versions: Vec<KeyVersion<'_>> = self.versions.into_iter().map(with_key).collect();
+        // The sort must be stable, to keep each key's versions in revision order.
+        versions.sort_by_key(|(key, _)| *key);
+        let mut rest = versions.as_slice();
+        while !rest.is_empty() {
+            let root = tree.root.get_or_insert_with(|| Arc::new(Node::Leaf(Leaf::default())));
+            if let Some(right) = push_sorted(root, &mut rest) {
+                add_level(root, right);
+            }
         }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::base::ids::{FullRevision, Revision};
-
-    #[test]
-    fn the_thread_builds_the_same_index() {
-        let contents = |tree: &Tree| -> Vec<(Vec<u8>, Vec<Version>)> {
-            tree.range(&[], None)
-                .map(|entry| (entry.key().to_vec(), entry.history().versions().collect()))
-                .collect()
+/// Moves versions from the start of `rest` into the subtree at `node`, until none is left or the node splits. They must
+/// be sorted by key, and belong in this subtree.
+fn push_sorted(node: &mut Arc<Node>, rest: &mut &[KeyVersion<'_>]) -> Option<Split> {
+    node.prefetch();
+    let (node, mut split) = (Arc::make_mut(node), None);
+    while split.is_none() && !rest.is_empty() {
+        split = match node {
+            Node::Leaf(leaf) => push_into_leaf(leaf, rest),
+            Node::Inner(inner) => push_into_child(inner, rest),
         };
-        for count in [0, 49, 50, 51, 1000] {
-            let (mut builder, mut plain) = (TreeBuilder::default(), Tree::default());
-            for main in 1..=count {
-                let key = format!("key-{}", main * 7 % 90);
-                let version = Version::put(FullRevision::new(main, 0), 10, Revision(1), main);
-                builder.push(key.as_bytes(), version);
-                plain.push(key.as_bytes(), |_| version);
-            }
-            assert_eq!(builder.thread.is_some(), count >= 50);
-            assert_eq!(contents(&builder.finish()), contents(&plain), "{count} versions");
+    }
+    split
+}
+
+fn push_into_leaf(leaf: &mut Leaf, rest: &mut &[KeyVersion<'_>]) -> Option<Split> {
+    let (key, version) = *rest.split_off_first()?;
+    match leaf.keys.find(key) {
+        Ok(slot) => {
+            leaf.replace(slot, version);
+            None
+        }
+        Err(slot) => {
+            leaf.insert(slot, key, version);
+            split_leaf(leaf, slot)
         }
     }
+}
+
+/// Moves the versions that belong in the same child as the first one into that child, until the child splits.
+fn push_into_child(inner: &mut Inner, rest: &mut &[KeyVersion<'_>]) -> Option<Split> {
+    let child = inner.child_for(rest.first()?.0);
+    let count = match child + 1 < inner.children.len() {
+        true => rest.partition_point(|(key, _)| *key < inner.lower_bounds.get(child + 1)),
+        false => rest.len(),
+    };
+    let mut for_child = &rest[..count];
+    let split = push_sorted(&mut inner.children[child], &mut for_child);
+    *rest = &rest[count - for_child.len()..];
+    inner.stats[child] = inner.children[child].stats();
+    let right = split?;
+    inner.insert(child + 1, &right.low, right.node);
+    split_inner(inner)
 }

@@ -167,7 +167,11 @@ impl Leaf {
 
     /// Returns the effect of a compaction at `revision` on each affected slot, from last to first.
     pub fn compaction(&self, revision: Revision) -> Vec<(usize, Compacted)> {
-        let slots = (0..self.newest.len()).rev();
+        let mut has_older = [false; LEAF_KEYS + 1];
+        self.older.keys().for_each(|number| has_older[usize::from(number)] = true);
+        let has_history =
+            |slot: &usize| has_older[usize::from(self.numbers.0[*slot])] || self.newest[*slot].is_tombstone();
+        let slots = (0..self.newest.len()).rev().filter(has_history);
         slots.filter_map(|slot| Some((slot, self.history(slot).compact(revision)?))).collect()
     }
 

@@ -166,6 +166,24 @@ proptest! {
             check(tree, model);
         }
     }
+
+    /// The longer histories fill several batches, which a second thread inserts.
+    #[test]
+    fn a_tree_built_at_startup_matches_a_map(changes in proptest::collection::vec((0u16..2000, any::<bool>()), 0..4000)) {
+        let (mut builder, mut model) = (TreeBuilder::default(), Model::new());
+        for (main, (number, delete)) in (2..).zip(&changes) {
+            let version = next_version(&model, &key(*number), main, *delete);
+            builder.push(&key(*number), version);
+            model.entry(key(*number)).or_default().push(version);
+        }
+        let tree = builder.finish();
+        check(&tree, &model);
+        for (key, versions) in &model {
+            assert_eq!(tree.get(key).map(|history| history.newest), versions.last().copied());
+        }
+        check_ranges(&tree, &model, b"k15", b"k7");
+        check_count(&tree, &model, (b"k", b"l"), changes.len() as i64 / 2);
+    }
 }
 
 #[test]
