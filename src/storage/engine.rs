@@ -195,13 +195,20 @@ impl Engine {
             share,
         )?;
         writing.is_unflushed = true;
+        if self.is_staged() {
+            // Startup opens a staged database only after it is complete and durable, so it needs no atomic batches.
+            before_change();
+            writing.checksum =
+                live.write(&self.directory, |db| batch::write_singly(db, rows, writing.checksum))?;
+            return Ok(());
+        }
         let checksum = live.write(&self.directory, |db| writing.checksum.after_batch(db, rows))?;
         let all_rows = batch::build(rows, checksum, |_| true);
         before_change();
         match live.write(&self.directory, |db| db.apply_batch(all_rows)) {
             // sled may have applied only part of the batch, so complete it. That is unnecessary after a failed write,
-            // because sled then writes nothing more, and for a staged database, which is discarded after any error.
-            Err(cause) if !live.has_failed() && !self.is_staged() => {
+            // because sled then writes nothing more.
+            Err(cause) if !live.has_failed() => {
                 batch::complete(&live, &self.directory, rows, checksum, &cause)?;
             }
             written => written?,

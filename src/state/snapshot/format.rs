@@ -15,6 +15,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::Error;
 use crate::base::ids::{FullRevision, LogIndex, LogPosition, Revision, Term};
+use crate::storage::checksum::{self, ChecksumSuffix};
 use crate::storage::{StoredChange, Table};
 
 /// Maximum size of a snapshot chunk. With chunks of 128 KiB instead, a new member takes a third longer to receive a
@@ -84,10 +85,33 @@ struct RunningChecksum {
 }
 
 impl RunningChecksum {
-    /// Returns the checksum extended by `bytes`. Pass long slices, because the overhead of a call equals that of
-    /// checksumming a few hundred bytes.
     fn with(self, bytes: &[u8]) -> Self {
-        Self { bytes: self.bytes + bytes.len() as u64, checksum: crc32c::crc32c_append(self.checksum, bytes) }
+        self.with_payload(PayloadChecksum::of(bytes))
+    }
+
+    fn with_payload(self, payload: PayloadChecksum) -> Self {
+        // A damaged trailer may claim any length.
+        let bytes = self.bytes.wrapping_add(payload.bytes as u64);
+        Self { bytes, checksum: payload.suffix.append_to(self.checksum) }
+    }
+}
+
+/// The checksum of a chunk's payload alone. Both the chunk's checksum and the trailer's are derived from it, so the
+/// payload is read only once.
+#[derive(Clone, Copy)]
+struct PayloadChecksum {
+    bytes: usize,
+    suffix: ChecksumSuffix,
+}
+
+impl PayloadChecksum {
+    fn of(payload: &[u8]) -> Self {
+        let bytes = payload.len();
+        Self { bytes, suffix: ChecksumSuffix::new(crc32c::crc32c(payload), bytes as u64) }
+    }
+
+    fn for_chunk(self, number: u64, length: u32) -> u32 {
+        self.suffix.append_to(checksum::of(&[&number.to_le_bytes(), &length.to_le_bytes()]))
     }
 }
 
@@ -153,38 +177,15 @@ impl Encoder {
             chunk
         };
         let (mut header, payload) = chunk.split_at_mut(CHUNK_HEADER_BYTES);
-        self.sent = self.sent.with(payload);
+        let checksum = PayloadChecksum::of(payload);
+        self.sent = self.sent.with_payload(checksum);
         let length = u32::try_from(payload.len()).expect("a payload has at most 1 MiB");
         header.put_u64_le(self.number);
         header.put_u32_le(length);
-        header.put_u32_le(chunk_checksum(self.number, length, payload));
+        header.put_u32_le(checksum.for_chunk(self.number, length));
         self.number += 1;
         chunk.freeze()
     }
-}
-
-/// Checks that a chunk is intact and has the expected sequence number, and returns its payload.
-///
-/// # Errors
-/// `Damaged` if the chunk is corrupt or out of order.
-pub(super) fn decode_chunk(expected_number: u64, chunk: &Bytes) -> Result<Bytes, Error> {
-    if chunk.len() < CHUNK_HEADER_BYTES || chunk.len() > MAX_PIECE_BYTES {
-        return damaged("a chunk has a wrong length");
-    }
-    let mut payload = chunk.clone();
-    let (number, length, checksum) = (payload.get_u64_le(), payload.get_u32_le(), payload.get_u32_le());
-    if length as usize != payload.len() || checksum != chunk_checksum(number, length, &payload) {
-        return damaged("a chunk fails its checksum");
-    }
-    if number != expected_number {
-        return Err(Error::Damaged(format!("chunk {number} arrived instead of chunk {expected_number}")));
-    }
-    Ok(payload)
-}
-
-fn chunk_checksum(number: u64, length: u32, payload: &[u8]) -> u32 {
-    let header_checksum = crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), &length.to_le_bytes());
-    crc32c::crc32c_append(header_checksum, payload)
 }
 
 impl Record {
@@ -317,37 +318,50 @@ fn decode_trailer(mut body: Bytes) -> Result<Trailer, Error> {
     })
 }
 
-/// Decodes records from chunk payloads. A record shares its chunk's memory, unless it started in an earlier chunk.
+/// Decodes records from chunks. A record shares its chunk's memory, unless it started in an earlier chunk.
 #[derive(Default)]
 pub(super) struct Decoder {
-    payload: Bytes,
-    /// The offset in `payload` up to which records have been decoded.
-    at: usize,
-    /// The offset in `payload` up to which bytes have been added to the running checksum.
-    checksummed: usize,
+    /// The part of the last chunk's payload that has not been decoded yet.
+    rest: Bytes,
     /// The bytes so far of a record that spans chunks.
     partial: BytesMut,
-    consumed: RunningChecksum,
+    chunks: u64,
+    /// The length and checksum of the payloads of all chunks so far.
+    received: RunningChecksum,
 }
 
 impl Decoder {
-    /// Adds the next payload. Call it only after `next` has returned `None`.
-    pub fn push(&mut self, payload: Bytes) {
-        debug_assert!(self.at == self.payload.len(), "the previous payload was decoded");
-        (self.payload, self.at, self.checksummed) = (payload, 0, 0);
+    /// Adds the next chunk. Call it only after `next` has returned `None`.
+    ///
+    /// # Errors
+    /// `Damaged` if the chunk is corrupt or out of order.
+    pub fn push(&mut self, chunk: &Bytes) -> Result<(), Error> {
+        debug_assert!(self.rest.is_empty(), "the previous payload was decoded");
+        if chunk.len() < CHUNK_HEADER_BYTES || chunk.len() > MAX_PIECE_BYTES {
+            return damaged("a chunk has a wrong length");
+        }
+        let mut payload = chunk.clone();
+        let (number, length, expected) = (payload.get_u64_le(), payload.get_u32_le(), payload.get_u32_le());
+        let checksum = PayloadChecksum::of(&payload);
+        if length as usize != payload.len() || expected != checksum.for_chunk(number, length) {
+            return damaged("a chunk fails its checksum");
+        }
+        if number != self.chunks {
+            return Err(Error::Damaged(format!("chunk {number} arrived instead of chunk {}", self.chunks)));
+        }
+        (self.rest, self.chunks, self.received) = (payload, number + 1, self.received.with_payload(checksum));
+        Ok(())
     }
 
-    /// Checks whether all received data has been decoded.
-    pub fn is_empty(&self) -> bool {
-        self.partial.is_empty() && self.at == self.payload.len()
+    /// Checks that nothing follows `trailer`, and that it has the length and checksum of all records before it.
+    pub fn ends_with(&self, trailer: Trailer) -> bool {
+        let mut encoded = BytesMut::new();
+        Record::Trailer(trailer).encode(&mut encoded).expect("a trailer is small");
+        let claimed = RunningChecksum { bytes: trailer.bytes, checksum: trailer.checksum };
+        self.rest.is_empty() && claimed.with(&encoded) == self.received
     }
 
-    /// Returns the length and checksum of all records before the trailer. Valid once `next` has returned the trailer.
-    pub fn consumed(&self) -> (u64, u32) {
-        (self.consumed.bytes, self.consumed.checksum)
-    }
-
-    /// Returns the next complete record, or `None` if another payload is needed.
+    /// Returns the next complete record, or `None` if another chunk is needed.
     ///
     /// # Errors
     /// `Damaged`.
@@ -368,39 +382,23 @@ impl Decoder {
     }
 
     fn next_from_payload(&mut self) -> Result<Option<Bytes>, Error> {
-        let rest = &self.payload[self.at..];
-        let whole = record_bytes(rest)?.filter(|bytes| *bytes <= rest.len());
-        if whole.is_none() || rest[0] == TRAILER {
-            self.consumed = self.consumed.with(&self.payload[self.checksummed..self.at]);
-            self.checksummed = self.at + whole.unwrap_or(rest.len());
+        let whole = record_bytes(&self.rest)?.filter(|bytes| *bytes <= self.rest.len());
+        if whole.is_none() {
+            self.extend_partial(usize::MAX);
         }
-        let Some(bytes) = whole else {
-            self.partial.extend_from_slice(rest);
-            self.at = self.payload.len();
-            return Ok(None);
-        };
-        self.at += bytes;
-        Ok(Some(self.payload.slice(self.at - bytes..self.at)))
+        Ok(whole.map(|bytes| self.rest.split_to(bytes)))
     }
 
     fn continue_partial(&mut self) -> Result<Option<Bytes>, Error> {
         self.extend_partial(RECORD_HEADER_BYTES);
-        if !record_bytes(&self.partial)?.is_some_and(|bytes| self.extend_partial(bytes)) {
-            return Ok(None);
-        }
-        let record = std::mem::take(&mut self.partial).freeze();
-        if record[0] != TRAILER {
-            self.consumed = self.consumed.with(&record);
-        }
-        Ok(Some(record))
+        let is_complete = record_bytes(&self.partial)?.is_some_and(|bytes| self.extend_partial(bytes));
+        Ok(is_complete.then(|| std::mem::take(&mut self.partial).freeze()))
     }
 
     /// Extends the partial record to `bytes` bytes from the payload. Returns whether the payload had enough data.
     fn extend_partial(&mut self, bytes: usize) -> bool {
-        let more = bytes.saturating_sub(self.partial.len()).min(self.payload.len() - self.at);
-        self.partial.extend_from_slice(&self.payload[self.at..self.at + more]);
-        self.at += more;
-        self.checksummed = self.at;
+        let more = bytes.saturating_sub(self.partial.len()).min(self.rest.len());
+        self.partial.extend_from_slice(&self.rest.split_to(more));
         self.partial.len() >= bytes
     }
 }
@@ -443,14 +441,19 @@ mod tests {
         chunks.extend(std::iter::from_fn(|| encoder.next_chunk()));
 
         let (mut decoder, mut decoded) = (Decoder::default(), Vec::new());
-        for (number, chunk) in (0..).zip(&chunks) {
+        for chunk in &chunks {
             assert!(chunk.len() <= MAX_PIECE_BYTES);
-            decoder.push(decode_chunk(number, chunk).expect("a valid piece"));
+            let expected = checksum::of(&[&chunk[..12], &chunk[CHUNK_HEADER_BYTES..]]);
+            assert_eq!(chunk[12..CHUNK_HEADER_BYTES], expected.to_le_bytes());
+            decoder.push(chunk).expect("a valid chunk");
             decoded.extend(std::iter::from_fn(|| decoder.next().expect("nothing is damaged")));
         }
-        assert!(decoder.is_empty());
         let Some(Record::Trailer(trailer)) = decoded.pop() else { panic!("the trailer is last") };
-        assert_eq!((trailer.bytes, trailer.checksum), decoder.consumed());
+        let payloads = chunks.iter().map(|chunk| &chunk[CHUNK_HEADER_BYTES..]).collect::<Vec<_>>().concat();
+        assert_eq!(trailer.checksum, crc32c::crc32c(&payloads[..trailer.bytes as usize]));
+        assert!(decoder.ends_with(trailer));
+        assert!(!decoder.ends_with(Trailer { bytes: u64::MAX, ..trailer }));
+        assert!(!decoder.ends_with(Trailer { checksum: !trailer.checksum, ..trailer }));
         assert!(decoded == sent, "the decoded records differ");
     }
 

@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 
-use super::format::{Decoder, Header, Record, Row, Trailer, decode_chunk};
+use super::format::{Decoder, Header, Record, Row, Trailer};
 use super::{Error, StagedStore, StoreSwap};
 use crate::base::ids::{FullRevision, LogPosition, Revision};
 use crate::state::ReplicatedState;
@@ -60,7 +60,6 @@ impl Importer {
             format: self.format.clone(),
             indexing: IndexThread::start()?,
             decoder: Decoder::default(),
-            chunks: 0,
             header: None,
             last: LastRecord::Nothing,
             batch: StoreBatch::default(),
@@ -77,7 +76,6 @@ pub struct IncomingSnapshot {
     staged_store: StagedStore,
     format: Option<Format>,
     decoder: Decoder,
-    chunks: u64,
     header: Option<Header>,
     last: LastRecord,
     batch: StoreBatch,
@@ -106,9 +104,7 @@ impl IncomingSnapshot {
             return Err(Error::Damaged("a chunk arrived after its end".to_owned()));
         }
         self.has_failed = true;
-        let payload = decode_chunk(self.chunks, chunk)?;
-        self.chunks += 1;
-        self.decoder.push(payload);
+        self.decoder.push(chunk)?;
         while let Some(record) = self.decoder.next()? {
             self.add_record(record)?;
             if self.batch_bytes >= BATCH_BYTES {
@@ -235,8 +231,8 @@ impl IncomingSnapshot {
     }
 
     fn check_trailer(&mut self, trailer: Trailer) -> Result<(), Error> {
-        let (bytes, checksum) = self.decoder.consumed();
-        if trailer != (Trailer { bytes, checksum, ..self.counted }) || !self.decoder.is_empty() {
+        let counted = Trailer { rows: self.counted.rows, changes: self.counted.changes, ..trailer };
+        if trailer != counted || !self.decoder.ends_with(trailer) {
             return Err(Error::Damaged("its trailer does not match".to_owned()));
         }
         self.is_complete = true;

@@ -29,6 +29,23 @@ pub(super) fn build(
     batch
 }
 
+/// Writes `rows` one by one, and returns the new row checksum. This is faster than a batch, but not atomic.
+pub(super) fn write_singly(
+    db: &sled::Db,
+    rows: &RowBatch,
+    mut checksum: RowChecksum,
+) -> sled::Result<RowChecksum> {
+    for (key, value) in &rows.rows {
+        let before = match value {
+            Some(value) => db.insert(key, value.as_slice())?,
+            None => db.remove(key)?,
+        };
+        checksum = checksum.after_write(key, before.as_deref(), value.as_deref());
+    }
+    db.insert(row_checksum::KEY, checksum.encode())?;
+    Ok(checksum)
+}
+
 /// Rewrites all rows of a batch that failed halfway. It uses individual writes, because a second batch would start by
 /// writing the incomplete first one to disk.
 ///

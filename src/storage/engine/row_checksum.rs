@@ -51,14 +51,19 @@ impl RowChecksum {
 
     /// Computes the checksum that the database will have after `batch`. Must be called before the batch is written.
     pub fn after_batch(self, db: &sled::Db, batch: &RowBatch) -> sled::Result<Self> {
-        let (mut sum, mut seen) = (self.0, HashSet::with_capacity(batch.rows.len()));
+        let (mut sum, mut seen) = (self, HashSet::with_capacity(batch.rows.len()));
         // Only the last write to each key counts.
         for (key, value) in batch.rows.iter().rev().filter(|(key, _)| seen.insert(key)) {
             let before = retry_failed_read(db, || db.get(key))?;
-            sum = sum.wrapping_sub(before.map_or(0, |before| hash(key, &before)));
-            sum = sum.wrapping_add(value.as_ref().map_or(0, |value| hash(key, value)));
+            sum = sum.after_write(key, before.as_deref(), value.as_deref());
         }
-        Ok(Self(sum))
+        Ok(sum)
+    }
+
+    /// Returns the checksum after a row has changed from `before` to `after`. `None` stands for a missing row.
+    pub fn after_write(self, key: &[u8], before: Option<&[u8]>, after: Option<&[u8]>) -> Self {
+        let [before, after] = [before, after].map(|value| value.map_or(0, |value| hash(key, value)));
+        Self(self.0.wrapping_sub(before).wrapping_add(after))
     }
 
     pub fn encode(self) -> Vec<u8> {
