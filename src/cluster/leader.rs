@@ -221,7 +221,7 @@ impl Leader {
         let ttls = ids.iter().map(restart).collect();
         if !checkpoints.is_empty() {
             let clear = Kind::LeaseCheckpoint(pb::LeaseCheckpointRequest { checkpoints });
-            self.consensus.propose(clear.into()).await?;
+            Box::pin(self.consensus.propose(clear.into())).await?;
         }
         Ok(ttls)
     }

@@ -3,6 +3,8 @@
 mod row;
 mod tonic_streams;
 
+use std::future::ready;
+
 use http::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
@@ -70,11 +72,11 @@ macro_rules! confirmed {
     };
 }
 
-/// Creates a handler that serves a streaming method with tonic.
+/// Creates a handler that serves a server-streaming method with tonic.
 macro_rules! by_tonic {
-    ($direction:ident, $service:ident.$method:ident) => {
+    ($service:ident.$method:ident) => {
         |services, request| {
-            tonic_streams::$direction(request, services.$service.clone(), |service, request| {
+            tonic_streams::from_server(request, services.$service.clone(), |service, request| {
                 Box::pin(async move { service.$method(request).await })
             })
         }
@@ -89,8 +91,8 @@ const CALLS: &[RpcRow] = &[
     call("/etcdserverpb.KV/Txn", ByRequest, DependsOnTxn, |services, message| Box::pin(async move { services.kv.answer_txn(message.decode()?).await })),
     call("/etcdserverpb.KV/DeleteRange", ByRequest, Writes, by_service!(kv.delete_range)),
     stream("/etcdserverpb.Watch/Watch", ByRequest, Reads, |services, request| Box::pin(services.watch(request))).long_lived(),
-    stream("/etcdserverpb.Lease/LeaseKeepAlive", ByRequest, Writes, by_tonic!(both_ways, lease.lease_keep_alive)).essential().long_lived(),
-    stream("/etcdserverpb.KV/RangeStream", ByRequest, Reads, by_tonic!(from_server, kv.range_stream)),
+    stream("/etcdserverpb.Lease/LeaseKeepAlive", ByRequest, Writes, |services, request| Box::pin(ready(services.keep_alive(request)))).essential().long_lived(),
+    stream("/etcdserverpb.KV/RangeStream", ByRequest, Reads, by_tonic!(kv.range_stream)),
     call("/etcdserverpb.KV/Compact", Admin, Writes, confirmed!(Admin, kv.compact)).essential(),
     call("/etcdserverpb.Lease/LeaseGrant", User, Writes, confirmed!(User, lease.lease_grant)),
     call("/etcdserverpb.Lease/LeaseRevoke", ByRequest, Writes, by_service!(lease.lease_revoke)),
@@ -106,7 +108,7 @@ const CALLS: &[RpcRow] = &[
     call("/etcdserverpb.Maintenance/Defragment", Admin, Administers, by_service!(maintenance.defragment)).served_by_learners(),
     call("/etcdserverpb.Maintenance/Hash", Admin, Reads, by_service!(maintenance.hash)).served_by_learners(),
     call("/etcdserverpb.Maintenance/HashKV", Admin, Reads, by_service!(maintenance.hash_kv)).served_by_learners(),
-    stream("/etcdserverpb.Maintenance/Snapshot", Admin, Exports, by_tonic!(from_server, maintenance.snapshot)).served_by_learners(),
+    stream("/etcdserverpb.Maintenance/Snapshot", Admin, Exports, by_tonic!(maintenance.snapshot)).served_by_learners(),
     call("/etcdserverpb.Maintenance/MoveLeader", Admin, Administers, by_service!(maintenance.move_leader)),
     call("/etcdserverpb.Maintenance/Downgrade", Admin, Administers, confirmed!(Admin, maintenance.downgrade)),
     call("/etcdserverpb.Auth/AuthEnable", Admin, Administers, by_service!(auth.auth_enable)),
@@ -131,7 +133,7 @@ const CALLS: &[RpcRow] = &[
     call("/v3electionpb.Election/Campaign", ByRequest, Writes, by_service!(election.campaign)).long_lived(),
     call("/v3electionpb.Election/Proclaim", ByRequest, Writes, by_service!(election.proclaim)),
     call("/v3electionpb.Election/Leader", ByRequest, Reads, by_service!(election.leader)),
-    stream("/v3electionpb.Election/Observe", ByRequest, Reads, by_tonic!(from_server, election.observe)).long_lived(),
+    stream("/v3electionpb.Election/Observe", ByRequest, Reads, by_tonic!(election.observe)).long_lived(),
     call("/v3electionpb.Election/Resign", ByRequest, Writes, by_service!(election.resign)),
     call("/decklogmove.Move/MoveStatus", User, Reads, by_service!(cluster.move_status)).served_by_learners(),
     call("/decklogmove.Move/SetMixed", Admin, Administers, confirmed!(Admin, cluster.set_mixed)),
@@ -144,7 +146,7 @@ const CALLS: &[RpcRow] = &[
     call("/decklogconsole.Overview/MemberStatuses", User, Reads, by_service!(maintenance.member_statuses)),
     call("/grpc.health.v1.Health/Check", Public, Reads, by_service!(health.check)).essential(),
     call("/grpc.health.v1.Health/List", Public, Reads, by_service!(health.list)),
-    stream("/grpc.health.v1.Health/Watch", Public, Reads, by_tonic!(from_server, health.watch)).long_lived(),
+    stream("/grpc.health.v1.Health/Watch", Public, Reads, by_tonic!(health.watch)).long_lived(),
 ];
 
 pub(super) fn row_of(path: &str) -> Option<&'static RpcRow> {
@@ -178,6 +180,13 @@ impl Services {
             Some(RpcHandler::Stream(handler)) => handler(self, request).await,
             _ => Status::unimplemented(format!("unknown method {path}")).into_http(),
         }
+    }
+
+    /// Clients may open a stream for each renewal, as etcd's `KeepAliveOnce` does, so this bypasses tonic's server.
+    fn keep_alive(&self, request: Request<RequestBody>) -> Response<Body> {
+        let (parts, body) = request.into_parts();
+        let requests = Streaming::new_request(MessageDecoder::default(), body, None, None);
+        streamed_body::message_response(self.lease.clone().renewals(parts.extensions, requests))
     }
 
     async fn watch(&self, request: Request<RequestBody>) -> Response<Body> {

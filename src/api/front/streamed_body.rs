@@ -1,4 +1,4 @@
-//! Streamed gRPC response bodies that bypass tonic's encoder. Each chunk is produced when the connection is ready for
+//! Streamed gRPC response bodies that bypass tonic's server. Each chunk is produced when the connection is ready for
 //! it, and the trailers follow the last chunk.
 
 use std::convert::Infallible;
@@ -6,17 +6,20 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use futures_util::Stream;
 use futures_util::future::BoxFuture;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Response};
 use http_body::Frame;
+use prost::Message;
 use tokio::runtime::Handle;
 use tonic::Status;
 use tonic::body::Body;
+use tonic::codec::{Codec, EncodeBody};
 
 use crate::api::rpc::WatchResponses;
 use crate::base::long_work;
-use crate::wire::{OutgoingMessage, PairReader};
+use crate::wire::{MessageCodec, OutgoingMessage, PairReader};
 
 /// Produces the chunks of a streamed response body.
 trait ChunkSource {
@@ -31,7 +34,19 @@ pub fn long_response_body(message: OutgoingMessage) -> Body {
 
 /// Creates the HTTP response for a watch stream.
 pub fn watch_response(responses: WatchResponses) -> Response<Body> {
-    let mut response = Response::new(StreamedBody::body(responses));
+    grpc_response(StreamedBody::body(responses))
+}
+
+/// Creates the HTTP response for a stream of small messages. tonic's encoder combines those that are ready.
+pub(super) fn message_response<M: Message + 'static>(
+    messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
+) -> Response<Body> {
+    let encoder = MessageCodec::<M, ()>::default().encoder();
+    grpc_response(Body::new(EncodeBody::new_server(encoder, messages, None, Default::default(), None)))
+}
+
+fn grpc_response(body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     response
 }

@@ -104,7 +104,8 @@ impl LeaderClient {
         self.call_with_retries(|leader| async move {
             match leader {
                 LeaderLocation::Local => self.own.renew_leases(ids).await,
-                LeaderLocation::Remote(leader) => self.peers.renew_leases(leader, ids).await,
+                // The future of a remote call is large, and every keep-alive stream would allocate and copy it.
+                LeaderLocation::Remote(leader) => Box::pin(self.peers.renew_leases(leader, ids)).await,
             }
         })
         .await

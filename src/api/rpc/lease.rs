@@ -60,6 +60,28 @@ impl LeaseService {
         }
     }
 
+    /// Returns the responses of a keep-alive stream.
+    pub(crate) fn renewals(
+        self,
+        extensions: Extensions,
+        requests: Streaming<pb::LeaseKeepAliveRequest>,
+    ) -> impl Stream<Item = Result<pb::LeaseKeepAliveResponse, Status>> {
+        // The next requests are read only after the previous responses have been sent. Renewals run in the stream's own
+        // task, which saves a wake-up.
+        let state = Some(Box::new((self, extensions, requests)));
+        let responses = stream::unfold(state, |state| async move {
+            let mut state = state?;
+            let (service, extensions, requests) = &mut *state;
+            // Yield periodically, so that a client with many queued requests cannot starve the other tasks on this
+            // thread.
+            tokio::task::coop::consume_budget().await;
+            let responses = service.renew_next_batch(extensions, requests).await?;
+            let state = responses.last().is_some_and(Result::is_ok).then_some(state);
+            Some((stream::iter(responses), state))
+        });
+        responses.flatten()
+    }
+
     /// Waits for a keep-alive request, and renews its lease in one batch with those of the other requests that have
     /// already arrived. Batching keeps a stream's throughput independent of the latency between members.
     ///
@@ -180,21 +202,8 @@ impl Lease for LeaseService {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        // The next requests are read only after the previous responses have been sent. Renewals run in the stream's own
-        // task, which saves a wake-up.
         let (_, extensions, requests) = request.into_parts();
-        let state = Some(Box::new((self.clone(), extensions, requests)));
-        let responses = stream::unfold(state, |state| async move {
-            let mut state = state?;
-            let (service, extensions, requests) = &mut *state;
-            // Yield periodically, so that a client with many queued requests cannot starve the other tasks on this
-            // thread.
-            tokio::task::coop::consume_budget().await;
-            let responses = service.renew_next_batch(extensions, requests).await?;
-            let state = responses.last().is_some_and(Result::is_ok).then_some(state);
-            Some((stream::iter(responses), state))
-        });
-        Ok(Response::new(Box::pin(responses.flatten())))
+        Ok(Response::new(Box::pin(self.clone().renewals(extensions, requests))))
     }
 
     async fn lease_time_to_live(

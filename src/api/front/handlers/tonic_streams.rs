@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use prost::Message;
 use tonic::body::Body;
 use tonic::server::Grpc;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 use tower_service::Service;
 
 use crate::api::front::body::RequestBody;
@@ -30,22 +30,6 @@ where
 {
     let method = Method { service, open };
     Box::pin(async move { grpc::<A, R>().server_streaming(method, request.map(Body::new)).await })
-}
-
-/// Serves a bidirectional method: a stream of requests, and a stream of responses.
-pub(super) fn both_ways<T, R, A, S>(
-    request: http::Request<RequestBody>,
-    service: T,
-    open: fn(T, Request<Streaming<R>>) -> OpenFuture<S>,
-) -> BoxFuture<'static, http::Response<Body>>
-where
-    T: Clone + Send + 'static,
-    R: Message + Default + 'static,
-    A: Message + 'static,
-    S: Stream<Item = Result<A, Status>> + Send + 'static,
-{
-    let method = Method { service, open };
-    Box::pin(async move { grpc::<A, R>().streaming(method, request.map(Body::new)).await })
 }
 
 /// Creates tonic's gRPC handler without a message size limit. `RequestBody` already enforces the limit, with the same
