@@ -1,6 +1,6 @@
 """Prints the seconds needed to send the files in a directory over loopback, and to write and fsync them.
 
-usage: floor.py DIRECTORY TEMPORARY_FILE
+usage: floor.py DIRECTORY COPY
 
 No member can receive a store faster. The bytes are neither checked nor indexed.
 """
@@ -37,7 +37,6 @@ def main() -> None:
         receive(listener, copy)
         sending.result()
     print(f"{time.monotonic() - started:.1f}")
-    copy.unlink()
 
 
 if __name__ == "__main__":

@@ -34,12 +34,20 @@ learner_has_caught_up() {
   (($(status recovery-3 Revision) + 0 >= wanted))
 }
 join_third() { member recovery-3 --initial-cluster-state existing; await recovery-3 learner_has_caught_up; }
-floor() {
-  local store=recovery-3/member/store
-  [[ -d $store ]] || store=recovery-3/member/snap
-  drop_page_cache "$store"
-  echo "floor for $(gigabytes "$store"), without a load: $(python3 "$root/benches/large_store/floor.py" "$store" recovery-copy) s"
+floor() { # floor STORE
+  drop_page_cache "$1"
+  settle
+  echo "floor for $(gigabytes "$1"), without a load: $(copy_store "$1") s"
+  rm recovery-copy
+  drop_page_cache "$1"
+  settle
+  measure "floor under the load" quietly copy_store "$1"
+  rm recovery-copy
 }
+copy_store() { python3 "$root/benches/large_store/floor.py" "$1" recovery-copy; } # copy_store STORE
+quietly() { "$@" >/dev/null; }
+# With the mount option `discard`, the device stays busy for a while after large files are removed.
+settle() { sync --file-system . && sleep 10; }
 
 assign_urls "${members[@]}"
 for program in "${compared[@]}"; do
@@ -52,9 +60,6 @@ for program in "${compared[@]}"; do
   third=$(printf %x "$(status recovery-3 MemberID)")
   load fill --clients 50 --seconds 3600 | jq --raw-output '"fill: \(.seconds | round) s, errors: \(.errors)"'
   await_member "${members[@]}"
-  stop recovery-3
-  floor
-  start_third
   term=$(status recovery-1 RaftTerm)
 
   measure steady sleep 35
@@ -65,10 +70,11 @@ for program in "${compared[@]}"; do
   measure "return after 30 s" start_third
   measure defragmentation defragment_third
   crash recovery-3
-  rm -rf recovery-3
   await recovery-1 ctl recovery-1 member remove "$third"
+  if [[ -d recovery-3/member/store ]]; then floor recovery-3/member/store; else floor recovery-3/member/snap; fi
+  rm -rf recovery-3
   await recovery-1 ctl recovery-1 member add recovery-3 --learner --peer-urls "${peer_url[recovery-3]}"
-  sync --file-system .
+  settle
   measure "new member" join_third
 
   echo "elections: $(($(status recovery-1 RaftTerm) - term)); the leader's directory: $(gigabytes recovery-1)"
