@@ -185,18 +185,21 @@ impl Services {
     /// Clients may open a stream for each renewal, as etcd's `KeepAliveOnce` does, so this bypasses tonic's server.
     fn keep_alive(&self, request: Request<RequestBody>) -> Response<Body> {
         let (parts, body) = request.into_parts();
-        let requests = Streaming::new_request(MessageDecoder::default(), body, None, None);
-        streamed_body::message_response(self.lease.clone().renewals(parts.extensions, requests))
+        streamed_body::message_response(self.lease.clone().renewals(parts.extensions, requests(body)))
     }
 
     async fn watch(&self, request: Request<RequestBody>) -> Response<Body> {
         let (parts, body) = request.into_parts();
-        let requests = Streaming::new_request(MessageDecoder::default(), body, None, None);
-        match self.watch.open(parts.extensions, requests).await {
+        match self.watch.open(parts.extensions, requests(body)).await {
             Ok(responses) => streamed_body::watch_response(responses),
             Err(status) => status.into_http(),
         }
     }
+}
+
+/// Decodes a stream of requests without tonic's size limit, because the body enforces the configured one.
+fn requests<M: prost::Message + Default + 'static>(body: RequestBody) -> Streaming<M> {
+    Streaming::new_request(MessageDecoder::default(), body, None, Some(usize::MAX))
 }
 
 #[cfg(test)]

@@ -2,8 +2,10 @@
 //! KiB above it gets gRPC's error.
 
 use bytes::Bytes;
-use decklog::wire::etcdserverpb::PutRequest;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::watch_client::WatchClient;
+use decklog::wire::etcdserverpb::watch_request::RequestUnion;
+use decklog::wire::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest};
 use tonic::{Code, Status};
 
 use crate::support::peers::peer_or_skip;
@@ -46,5 +48,22 @@ async fn large_requests_are_refused_as_in_etcd() {
                 && text.ends_with(&format!(" vs. {})", limit + OVERHEAD)),
             "{text}"
         );
+    }
+}
+
+/// tonic's default limit for the requests of a stream is 4 MiB.
+#[tokio::test]
+async fn a_raised_limit_also_applies_to_streams() {
+    let Some(etcd) = peer_or_skip("a_raised_limit_also_applies_to_streams", "etcd") else { return };
+    let flags = ["--max-request-bytes=6000000"];
+    let (etcd, decklog) =
+        tokio::join!(Server::start(&etcd, &flags), Server::start(decklog_program(), &flags));
+    for server in [etcd, decklog] {
+        let create = WatchCreateRequest { key: vec![b'k'; 5_000_000].into(), ..Default::default() };
+        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let opened = WatchClient::new(server.channel.clone()).watch(tokio_stream::once(request)).await;
+        let response = opened.expect("the stream opens").into_inner().message().await;
+        let response = response.expect("the request is accepted").expect("the stream stays open");
+        assert!(response.created && !response.canceled, "{response:?}");
     }
 }
