@@ -5,15 +5,17 @@
 
 use bytes::Bytes;
 
-use super::{Archive, Error, names};
+use super::{Archive, Error, ObjectDefect, names};
 
 impl Archive {
-    /// Claims the catch-up on the revisions after a segment. Returns `false` if it was already claimed, or if the
-    /// segment is gone.
+    /// Claims the catch-up on the revisions after a segment. Returns `false` if it was already claimed.
+    ///
+    /// # Errors
+    /// `Unusable` if the segment is missing; errors of the target.
     pub fn claim_catch_up(&self, timeline: u64, segment: u64) -> Result<bool, Error> {
         // If the target's volume is unmounted, the marker would recreate its directory on the local disk.
         if !self.has_segment(timeline, segment)? {
-            return Ok(false);
+            return Err(ObjectDefect::Missing.at(&names::segment(timeline, segment)));
         }
         let text =
             Bytes::from_static(b"decklog backup follow has requested the revisions after this segment.\n");
@@ -41,11 +43,11 @@ mod tests {
         let path = directory.path().join("backup");
         let archive = Archive::open(&BackupLocation::Directory(path.clone()), None, &AwsVariables::default())
             .expect("the settings are valid");
-        let claim = || archive.claim_catch_up(1, 7).expect("the directory is accessible");
-        assert!(!claim());
+        assert!(archive.claim_catch_up(1, 7).is_err_and(|error| error.is_defect()));
         assert!(!path.exists());
 
         archive.target.create(&names::segment(1, 7), Bytes::new()).expect("the directory is writable");
+        let claim = || archive.claim_catch_up(1, 7).expect("the segment exists");
         assert_eq!([claim(), claim()], [true, false]);
     }
 }
