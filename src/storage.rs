@@ -172,7 +172,8 @@ type VisitRow<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), Error> + 'a;
 /// Persistent storage of the replicated state. One thread writes. Any thread may read, also during a write.
 ///
 /// Batches are atomic: after a crash, the store holds the state at a batch boundary. That state includes at least all
-/// batches written before the last completed `flush`.
+/// batches written before the last completed `flush`. The exception is a staged store, which is still being populated:
+/// after an error or a crash during a write, it must be discarded.
 pub trait Store: Send + Sync + 'static {
     /// Returns the raft log position of the last written batch, or of the recovered state if nothing has been written
     /// since the store was opened.

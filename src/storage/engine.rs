@@ -171,11 +171,11 @@ impl Engine {
     /// the space of the rows that it replaced. Without that flush, a power failure could lose both the old and the new
     /// rows.
     ///
-    /// `before_change` runs just before the batch becomes visible to readers, after the old rows have been read from
-    /// disk.
+    /// `before_change` runs as late as possible before the batch becomes visible to readers.
     ///
     /// # Errors
-    /// `Full`; if `has_failed` is then true, the batch may or may not have been written. I/O errors.
+    /// `Full`; if `has_failed` is then true, the batch may or may not have been written. I/O errors. After any error, a
+    /// staged database may hold part of the batch, and must be discarded.
     pub fn apply(
         &self,
         rows: &RowBatch,

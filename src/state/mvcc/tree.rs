@@ -259,8 +259,8 @@ impl Node {
         }
     }
 
-    /// Loads the parts of the node that a reader needs into the CPU cache. Writers skip this, since they copy the node
-    /// anyway.
+    /// Loads the parts of the node that a reader needs into the CPU cache. `Tree::push` skips this, since it usually
+    /// copies the node anyway.
     fn prefetch(&self) {
         match self {
             Self::Leaf(leaf) => {

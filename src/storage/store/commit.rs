@@ -66,7 +66,7 @@ impl DiskStore {
     /// Writes `rows` together with the changed blocks and the applied entry, then publishes the batch to readers.
     ///
     /// # Errors
-    /// `Full`, after which the store holds either all or none of the batch. I/O errors.
+    /// `Full`, after which a live store holds either all or none of the batch. I/O errors.
     pub(super) fn commit(
         &self,
         writer: &mut StoreWriter,

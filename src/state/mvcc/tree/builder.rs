@@ -16,7 +16,8 @@ type KeyVersion<'a> = (&'a [u8], Version);
 
 #[derive(Default)]
 pub struct TreeBuilder {
-    /// The index built before the second inserting thread started. That thread continues on a clone of this tree.
+    /// The batches that were inserted because the second thread could not start. If it starts later, it continues on a
+    /// clone of this tree.
     tree: Tree,
     batch: VersionBatch,
     thread: Option<(SyncSender<VersionBatch>, JoinHandle<Tree>)>,
