@@ -2,7 +2,7 @@
 
 usage: floor.py DIRECTORY COPY
 
-No member can receive a store faster. The bytes are neither checked nor indexed.
+No member can receive a store faster. The bytes are neither checked nor indexed. The caller removes COPY.
 """
 
 import os

@@ -2,8 +2,10 @@
 # Three members hold 10 KB values, get 600 puts a second, and compact every 30 s. The third member is stopped, killed,
 # defragmented and replaced. Each case lasts until that member serves a linearizable read within a second, or, as a
 # learner, has the revision that the leader had just before. The members share one disk, so they get a longer election
-# timeout.
+# timeout. The floor is the time to copy the defragmented store of the third member to a new file over loopback.
 keys=$((${RECOVERY_MB:-8000} * 100))
+# etcd may never catch up if its database exceeds its memory, so a case is abandoned after this time.
+max_seconds=${RECOVERY_SECONDS:-600}
 members=(recovery-{1,2,3})
 member() { # member NAME FLAGS...
   launch "$1" "${RECOVERY_MIB:-6144}" "$program" --initial-cluster "$(initial_cluster "${members[@]}")" \
@@ -11,36 +13,46 @@ member() { # member NAME FLAGS...
 }
 load() { "$decklog" bench --json --endpoint "${client_url[recovery-1]}" --keys "$keys" --value-size 10000 --warm-up 0 "$@"; }
 measure() { # measure CASE COMMAND...
-  local began took loading
+  local began took loading label=$1
   rm -f recovery-done
-  load put --rate 600 --steered --seed $((++seed)) >recovery.json \
+  seed=$((seed + 1))
+  load put --rate 600 --steered --seed "$seed" >recovery.json \
     < <(echo && until [[ -e recovery-done || ! -e /proc/$$ ]]; do sleep 0.1; done) &
   loading=$! began=$(milliseconds)
-  "${@:2}"
+  "${@:2}" || label+=" (unfinished)"
   took=$(($(milliseconds) - began))
   touch recovery-done
   wait "$loading"
-  jq --raw-output --arg case "$1" --argjson took "$took" --arg memory "$(memory)" \
+  jq --raw-output --arg case "$label" --argjson took "$took" --arg memory "$(memory)" \
     '"\($case): \($took / 100 | round / 10) s, p99 \(.latency_us.p99 / 100 | round / 10) ms, "
       + "\(.operations_per_second | round) puts/s, errors: \(.errors); peak MiB: \($memory)"' recovery.json
 }
 memory() { for name in "${members[@]}"; do [[ ! -v pids[$name] ]] || peak_mib "$name"; done | xargs; }
-start_third() { member recovery-3; await_member recovery-3; }
-defragment_third() { ctl recovery-3 defrag >/dev/null 2>&1; await_member recovery-3; }
+eventually() { # eventually COMMAND...
+  local deadline=$((SECONDS + max_seconds))
+  until "$@" >/dev/null 2>&1; do
+    ((SECONDS < deadline)) || return 1
+    sleep 0.1
+  done
+}
+start_third() { member recovery-3; eventually member_is_ready recovery-3; }
+defragment_third() {
+  ctl recovery-3 defrag --command-timeout "${max_seconds}s" >/dev/null 2>&1 && eventually member_is_ready recovery-3
+}
 learner_has_caught_up() {
   local wanted
   wanted=$(status recovery-1 Revision)
   sleep 0.3
   (($(status recovery-3 Revision) + 0 >= wanted))
 }
-join_third() { member recovery-3 --initial-cluster-state existing; await recovery-3 learner_has_caught_up; }
+join_third() { member recovery-3 --initial-cluster-state existing; eventually learner_has_caught_up; }
 floor() { # floor STORE
-  drop_page_cache "$1"
   settle
+  drop_page_cache "$1"
   echo "floor for $(gigabytes "$1"), without a load: $(copy_store "$1") s"
   rm recovery-copy
-  drop_page_cache "$1"
   settle
+  drop_page_cache "$1"
   measure "floor under the load" quietly copy_store "$1"
   rm recovery-copy
 }
@@ -65,7 +77,7 @@ for program in "${compared[@]}"; do
   measure steady sleep 35
   crash recovery-3
   measure "restart after kill -9" start_third
-  stop recovery-3
+  patience=60 stop recovery-3
   measure away sleep 30
   measure "return after 30 s" start_third
   measure defragmentation defragment_third
