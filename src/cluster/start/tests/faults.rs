@@ -89,9 +89,7 @@ impl World {
             return self.return_volume(host);
         }
         match self.random.random_range(0..5) {
-            // Do not clone a volume that is itself a clone. It could be an old copy of this host's own directory, which
-            // raft survives only while all other members have the whole log.
-            0 if host != other && self.hosts[other].original.is_none() => {
+            0 if host != other && self.may_clone(other, host) => {
                 self.count("clones", host);
                 let clone = self.copy_of(other);
                 self.mount_instead(host, clone);
@@ -114,6 +112,17 @@ impl World {
             3 => self.mount_late(host),
             _ => self.roll_back(host),
         }
+    }
+
+    /// Returns whether the volume on `from` may be cloned onto `to`. After a clone or a swap, that volume can hold the
+    /// member that is registered at `to`. Two copies of that member could then run in turn, which amounts to a rollback.
+    /// Raft survives a rollback only while all other members have the whole log.
+    fn may_clone(&self, from: usize, to: usize) -> bool {
+        let source = &self.hosts[from];
+        let is_registered_at_target = |data: &Replica| {
+            data.stored_members.iter().any(|entry| entry.id == data.id && entry.address % HOSTS == to)
+        };
+        source.original.is_none() && !source.volume.data.as_ref().is_some_and(is_registered_at_target)
     }
 
     fn disaster(&mut self, host: usize, other: usize) {
