@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 
-use crate::cluster::start::history::{Relation, relation};
+use crate::cluster::start::history::{Relation, logs_are_comparable, relation};
 use crate::cluster::start::inputs::BackupEnd;
 use crate::cluster::start::report::{
     ClusterView, DirContents, ListedMember, MemberReport, ReportedMember, UnopenedReason, digest,
@@ -40,16 +40,14 @@ pub(super) fn recovery_code(name: &str, view: &ClusterView) -> String {
 
 /// Checks whether the cluster in `known` has a quorum. `reports` must include this process's own report.
 pub(super) fn majority<'a>(known: &'a ClusterView, reports: &[&'a MemberReport]) -> Majority<'a> {
-    let is_same_history = |view: &ClusterView| relation(known, view) == Relation::Same;
-    let peers: Vec<ReportedMember<'a>> = reports
-        .iter()
-        .filter_map(|&report| Some(ReportedMember { report, view: report.data_view()? }))
-        .filter(|peer| is_same_history(peer.view))
-        .collect();
+    let members =
+        reports.iter().filter_map(|&report| Some(ReportedMember { report, view: report.data_view()? }));
+    let peers: Vec<_> = members.clone().filter(|peer| relation(known, peer.view) == Relation::Same).collect();
     if let Some(peer) = peers.iter().find(|peer| peer.view.is_confirmed()) {
         return Majority::HasLeader(peer.view);
     }
-    let candidates = peers.iter().copied().filter(|peer| peer.view.has_data());
+    let is_comparable = |view: &ClusterView| logs_are_comparable(known, view);
+    let candidates = members.filter(|member| member.view.has_data() && is_comparable(member.view));
     let survivor = candidates.max_by_key(|&ReportedMember { report, view }| {
         let suitability = (report.unopened_reason != UnopenedReason::Misplaced, !report.has_standby_flag);
         (view.last_entry, report.may_force, suitability, Reverse(&report.name))
@@ -76,7 +74,7 @@ pub(super) fn majority<'a>(known: &'a ClusterView, reports: &[&'a MemberReport])
     let undecided = reports
         .iter()
         .copied()
-        .find(|report| is_undecided(report) && report.data_view().is_none_or(is_same_history));
+        .find(|report| is_undecided(report) && report.data_view().is_none_or(is_comparable));
     Majority::Missing(QuorumLoss { missing, survivor, undecided })
 }
 

@@ -7,6 +7,8 @@ use super::process::SERVICE;
 use super::replica::{MemberEntry, Replica, name};
 use super::url;
 use crate::cluster::start::decision::{PollRequest, PollTimeout};
+use crate::cluster::start::history::Lineage;
+use crate::cluster::start::persisted::MemberRecord;
 use crate::cluster::start::report::{DirContents, Leadership};
 use crate::cluster::start::{
     BackupContent, ClusterView, DataState, Decider, Directory, DiskSpace, JoinRequest, ListedMember,
@@ -141,6 +143,44 @@ fn no_code_is_offered_next_to_another_cluster() {
     assert!(
         matches!(step(&[new]), NextStep::Wait(reason) if !reason.to_string().contains("--continue-alone"))
     );
+}
+
+/// Prevents this bug: the code of the replaced directory worked, although a reachable member had newer data.
+#[test]
+fn a_directory_replaced_during_bootstrap_defers_to_a_newer_log() {
+    let advice = |lineage: Option<Lineage>| {
+        let members = (0..3).map(|host| ListedMember { id: 10 + host as u64, ..initial_member(host) });
+        let replaced = ClusterView {
+            cluster: 7,
+            member_id: 11,
+            incarnation: 100,
+            members: members.collect(),
+            last_entry: (1, 4),
+            lineage: lineage.clone(),
+            ..ClusterView::default()
+        };
+        let newer = ClusterView {
+            member_id: 12,
+            incarnation: 200,
+            peer_incarnations: vec![(11, 101)],
+            last_entry: (3, 38),
+            ..replaced.clone()
+        };
+        let report = MemberReport { name: name(2), urls: vec![url(2)], ..MemberReport::default() };
+        let responses =
+            [response(MemberReport { stored_view: Some(newer.clone()), ..report }.running(newer))];
+        let directory =
+            Directory::Member(Box::new(LocalMember { view: replaced, state: DataState::Running }));
+        let mut decider = empty(11, settings(1, 3));
+        decider.persisted.member = MemberRecord::new(11, lineage);
+        let mut step = || decide_in(&directory, &mut decider, &responses, &BackupContent::Empty);
+        assert!(matches!(step(), NextStep::Poll(_)));
+        step()
+    };
+    let by_auto = Lineage { token: Some("production".to_owned()), ..Lineage::default() };
+    assert_waits(&advice(Some(by_auto)), "--continue-alone=m-2:");
+    // Without `auto`, an unrelated cluster can have the same IDs, and the length of its log proves nothing.
+    assert_waits(&advice(None), "--continue-alone=m-1:");
 }
 
 #[test]
