@@ -249,7 +249,9 @@ impl Member {
         }
         self.machine = Machine::Limited(mib);
         self.launch();
-        self.wait_until_healthy().await
+        // The results page quotes this error, so it must not contain a local path.
+        let path = self.settings.program.display().to_string();
+        self.wait_until_healthy().await.map_err(|why| why.replace(&path, "the server"))
     }
 
     /// # Errors
@@ -301,7 +303,7 @@ impl Member {
         while !self.is_healthy() {
             self.check_running()?;
             if started.elapsed() > TIMEOUT {
-                return Err(format!("{} does not serve in time", self.settings.program.display()));
+                return Err(format!("{} did not start serving in time", self.settings.program.display()));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
