@@ -65,8 +65,17 @@ pub(super) fn majority<'a>(known: &'a ClusterView, reports: &[&'a MemberReport])
     if 2 * missing.len() < newest.voters().count() {
         return Majority::Present;
     }
-    let mut missing: Vec<_> =
-        missing.into_iter().map(|voter| describe_missing(voter, &peers, reports)).collect();
+    let describe = |voter: &ListedMember| {
+        // The survivor may have a comparable log without being a peer. It must not be reported as lost.
+        if voter.id == newest.member_id && relation(known, newest) != Relation::Same {
+            return format!(
+                "{} has the newest data but cannot form a quorum with this member",
+                voter.label()
+            );
+        }
+        describe_missing(voter, &peers, reports)
+    };
+    let mut missing: Vec<_> = missing.into_iter().map(describe).collect();
     missing.sort_unstable();
     let is_undecided = |report: &MemberReport| {
         report.is_opening() || matches!(report.unopened_reason, UnopenedReason::Fenced(_))

@@ -148,7 +148,7 @@ fn no_code_is_offered_next_to_another_cluster() {
 /// Prevents this bug: the code of the replaced directory worked, although a reachable member had newer data.
 #[test]
 fn a_directory_replaced_during_bootstrap_defers_to_a_newer_log() {
-    let advice = |lineage: Option<Lineage>| {
+    let advice = |lineage: Option<Lineage>, is_open: bool| {
         let members = (0..3).map(|host| ListedMember { id: 10 + host as u64, ..initial_member(host) });
         let replaced = ClusterView {
             cluster: 7,
@@ -163,12 +163,17 @@ fn a_directory_replaced_during_bootstrap_defers_to_a_newer_log() {
             member_id: 12,
             incarnation: 200,
             peer_incarnations: vec![(11, 101)],
-            last_entry: (3, 38),
+            last_entry: if is_open { (3, 38) } else { (0, 0) },
             ..replaced.clone()
         };
-        let report = MemberReport { name: name(2), urls: vec![url(2)], ..MemberReport::default() };
-        let responses =
-            [response(MemberReport { stored_view: Some(newer.clone()), ..report }.running(newer))];
+        let report = MemberReport {
+            name: name(2),
+            urls: vec![url(2)],
+            contents: DirContents::Unopened,
+            stored_view: Some(newer.clone()),
+            ..MemberReport::default()
+        };
+        let responses = [response(if is_open { report.running(newer) } else { report })];
         let directory =
             Directory::Member(Box::new(LocalMember { view: replaced, state: DataState::Running }));
         let mut decider = empty(11, settings(1, 3));
@@ -177,10 +182,13 @@ fn a_directory_replaced_during_bootstrap_defers_to_a_newer_log() {
         assert!(matches!(step(), NextStep::Poll(_)));
         step()
     };
-    let by_auto = Lineage { token: Some("production".to_owned()), ..Lineage::default() };
-    assert_waits(&advice(Some(by_auto)), "--continue-alone=m-2:");
+    let by_auto = Some(Lineage { token: Some("production".to_owned()), ..Lineage::default() });
+    assert_waits(&advice(by_auto.clone(), true), "--continue-alone=m-2:");
+    assert_waits(&advice(by_auto.clone(), true), "m-2 has the newest data");
+    // No code is offered until the other member has read its log.
+    assert_waits(&advice(by_auto, false), "If it cannot, stop m-2");
     // Without `auto`, an unrelated cluster can have the same IDs, and the length of its log proves nothing.
-    assert_waits(&advice(None), "--continue-alone=m-1:");
+    assert_waits(&advice(None, true), "--continue-alone=m-1:");
 }
 
 #[test]
