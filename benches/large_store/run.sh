@@ -11,7 +11,7 @@
 #   space     directory size and work for 200 compactions of 1 GB (SPACE_MB, SPACE_ROUNDS, SPACE_VALUES); 30 minutes
 #   etcd      etcd and Decklog in turn at profile 5000; 25 minutes
 #   recovery  etcd and Decklog in turn: one of three members with 8 GB (RECOVERY_MB) and 6 GiB (RECOVERY_MIB) is restarted,
-#             defragmented and replaced, each within 600 s (RECOVERY_SECONDS); up to 90 minutes, 55 GB
+#             defragmented and replaced, each within 600 s (RECOVERY_SECONDS); up to 90 minutes, 80 GB
 #   leftovers both in turn: a defragmentation and a restart after a compaction of 500,000 keys (LEFTOVERS_KEYS); 2 minutes
 #   writes    both in turn: device bytes of three members over 300 s (WRITES_SECONDS); needs a dedicated volume
 #
@@ -43,7 +43,7 @@ patience=7200
 client_url[one]=http://127.0.0.1:23790 peer_url[one]=http://127.0.0.1:23800
 
 ctl() { "$decklog" ctl --endpoints "${client_url[$1]}" --command-timeout 1h "${@:2}"; } # ctl MEMBER ARGUMENTS...
-status() { ctl "$1" endpoint status -w fields | sed -n "/^\"$2\" : /{s///p;q}"; } # status MEMBER FIELD
+status() { ctl "$1" endpoint status -w fields "${@:3}" | sed -n "/^\"$2\" : /{s///p;q}"; } # status MEMBER FIELD [FLAGS...]
 metric() { curl --silent "${client_url[$1]}/metrics" | awk "/^$2/ { sum += \$2 } END { print sum + 0 }"; }
 peak_mib() { awk '/VmHWM/ { print int($2 / 1024) }' "/proc/${pids[$1]}/status"; }
 milliseconds() { date +%s%3N; }

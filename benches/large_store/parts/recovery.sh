@@ -27,7 +27,9 @@ measure() { # measure CASE COMMAND...
     '"\($case): \($took / 100 | round / 10) s, p99 \(.latency_us.p99 / 100 | round / 10) ms, "
       + "\(.operations_per_second | round) puts/s, errors: \(.errors); peak MiB: \($memory)"' recovery.json
 }
-memory() { for name in "${members[@]}"; do [[ ! -v pids[$name] ]] || peak_mib "$name"; done | xargs; }
+memory() {
+  for name in "${members[@]}"; do [[ ! -v pids[$name] ]] || peak_mib "$name" 2>/dev/null || echo exited; done | xargs
+}
 eventually() { # eventually COMMAND...
   local deadline=$((SECONDS + max_seconds))
   until "$@" >/dev/null 2>&1; do
@@ -43,7 +45,7 @@ learner_has_caught_up() {
   local wanted
   wanted=$(status recovery-1 Revision)
   sleep 0.3
-  (($(status recovery-3 Revision) + 0 >= wanted))
+  (($(status recovery-3 Revision --command-timeout 1s) + 0 >= wanted))
 }
 join_third() { member recovery-3 --initial-cluster-state existing; eventually learner_has_caught_up; }
 floor() { # floor STORE
