@@ -11,7 +11,8 @@
 #   space     directory size and work for 200 compactions of 1 GB (SPACE_MB, SPACE_ROUNDS, SPACE_VALUES); 30 minutes
 #   etcd      etcd and Decklog in turn at profile 5000; 25 minutes
 #   recovery  etcd and Decklog in turn: one of three members with 8 GB (RECOVERY_MB) and 6 GiB (RECOVERY_MIB) is restarted,
-#             defragmented and replaced, each within 600 s (RECOVERY_SECONDS); up to 90 minutes, 80 GB
+#             defragmented and replaced, each within 600 s (RECOVERY_SECONDS); up to 90 minutes, and
+#             55 GB, or over 80 GB if etcd falls behind and receives repeated snapshots
 #   leftovers both in turn: a defragmentation and a restart after a compaction of 500,000 keys (LEFTOVERS_KEYS); 2 minutes
 #   writes    both in turn: device bytes of three members over 300 s (WRITES_SECONDS); needs a dedicated volume
 #
