@@ -108,13 +108,14 @@ pub(super) fn relation<'a>(local: &ClusterView, other: &'a ClusterView) -> Relat
 
 /// Returns whether two logs belong to one history, so that their last entries show which has more writes.
 ///
-/// Unlike `relation`, this ignores incarnations if `--initial-cluster-state=auto` bootstrapped the cluster, because no
-/// other cluster has its ID. The incarnations can still differ: if a member loses its directory before any peer has met
-/// it, it bootstraps again with the same member ID, and the first directory may come back later.
+/// Unlike `relation`, this ignores incarnations if `--initial-cluster-state=auto` bootstrapped the cluster, because
+/// only a copy of its directories can have the same cluster ID. One lineage is enough to show this, and a member that
+/// joined with `existing` has none. The incarnations can still differ: if a member loses its directory before any peer
+/// has met it, it bootstraps again with the same member ID, and the first directory may come back later.
 pub(super) fn logs_are_comparable(local: &ClusterView, other: &ClusterView) -> bool {
     let has_unique_id = |view: &ClusterView| view.lineage.as_ref().is_some_and(|it| it.token.is_some());
     local.cluster == other.cluster
-        && ((has_unique_id(local) && has_unique_id(other)) || !incarnations_differ(local, other))
+        && (has_unique_id(local) || has_unique_id(other) || !incarnations_differ(local, other))
         && relation_within_cluster(local, other) == Relation::Same
 }
 

@@ -148,7 +148,7 @@ fn no_code_is_offered_next_to_another_cluster() {
 /// Prevents this bug: the code of the replaced directory worked, although a reachable member had newer data.
 #[test]
 fn a_directory_replaced_during_bootstrap_defers_to_a_newer_log() {
-    let advice = |lineage: Option<Lineage>, is_open: bool| {
+    let advice = |[lineage, newer_lineage]: [Option<&Lineage>; 2], is_open: bool| {
         let members = (0..3).map(|host| ListedMember { id: 10 + host as u64, ..initial_member(host) });
         let replaced = ClusterView {
             cluster: 7,
@@ -156,7 +156,7 @@ fn a_directory_replaced_during_bootstrap_defers_to_a_newer_log() {
             incarnation: 100,
             members: members.collect(),
             last_entry: (1, 4),
-            lineage: lineage.clone(),
+            lineage: lineage.cloned(),
             ..ClusterView::default()
         };
         let newer = ClusterView {
@@ -164,6 +164,7 @@ fn a_directory_replaced_during_bootstrap_defers_to_a_newer_log() {
             incarnation: 200,
             peer_incarnations: vec![(11, 101)],
             last_entry: if is_open { (3, 38) } else { (0, 0) },
+            lineage: newer_lineage.cloned(),
             ..replaced.clone()
         };
         let report = MemberReport {
@@ -177,18 +178,20 @@ fn a_directory_replaced_during_bootstrap_defers_to_a_newer_log() {
         let directory =
             Directory::Member(Box::new(LocalMember { view: replaced, state: DataState::Running }));
         let mut decider = empty(11, settings(1, 3));
-        decider.persisted.member = MemberRecord::new(11, lineage);
+        decider.persisted.member = MemberRecord::new(11, lineage.cloned());
         let mut step = || decide_in(&directory, &mut decider, &responses, &BackupContent::Empty);
         assert!(matches!(step(), NextStep::Poll(_)));
         step()
     };
-    let by_auto = Some(Lineage { token: Some("production".to_owned()), ..Lineage::default() });
-    assert_waits(&advice(by_auto.clone(), true), "--continue-alone=m-2:");
-    assert_waits(&advice(by_auto.clone(), true), "m-2 has the newest data");
+    let by_auto = Lineage { token: Some("production".to_owned()), ..Lineage::default() };
+    assert_waits(&advice([Some(&by_auto); 2], true), "--continue-alone=m-2:");
+    assert_waits(&advice([Some(&by_auto); 2], true), "m-2 has the newest data");
+    // A member that joined with `existing` has no lineage.
+    assert_waits(&advice([Some(&by_auto), None], true), "--continue-alone=m-2:");
     // No code is offered until the other member has read its log.
-    assert_waits(&advice(by_auto, false), "If it cannot, stop m-2");
+    assert_waits(&advice([Some(&by_auto); 2], false), "If it cannot, stop m-2");
     // Without `auto`, an unrelated cluster can have the same IDs, and the length of its log proves nothing.
-    assert_waits(&advice(None, true), "--continue-alone=m-1:");
+    assert_waits(&advice([None; 2], true), "--continue-alone=m-1:");
 }
 
 #[test]
