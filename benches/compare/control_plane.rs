@@ -17,7 +17,7 @@ use crate::certificates::Certificates;
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{self, AUTO_TLS, Binaries, Cluster, Kind, Member};
+use crate::servers::{self, AUTO_TLS, Binaries, Cluster, Kind, Machine, Member};
 use crate::{device, usage};
 use components::Components;
 use metrics::Metrics;
@@ -48,7 +48,7 @@ pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Cas
                 Case::named(cases, name, unit).add(kind, result);
             };
             device::check_quiet().await?;
-            let mut run = Run::start(binaries, kind, size).await?;
+            let mut run = Run::start(binaries, kind, size, options.separate_ports).await?;
             let real = run.observe().await.map_err(|why| format!("{why}; try fewer --nodes"))?;
             if real.busy_share > MAX_BUSY_SHARE {
                 let percent = 100.0 * real.busy_share;
@@ -89,7 +89,12 @@ struct Run {
 impl Run {
     /// Starts the store, the control plane and the workload. Returns when all pods are running and the next run of the
     /// API server's compactor will remove revisions.
-    async fn start(binaries: &Binaries, kind: Kind, size: Size) -> Result<Self, String> {
+    async fn start(
+        binaries: &Binaries,
+        kind: Kind,
+        size: Size,
+        separate_ports: bool,
+    ) -> Result<Self, String> {
         let certificates = Certificates::create().map_err(|error| format!("certificates: {error}"))?;
         let is_old = kind == Kind::Etcd && servers::etcd_version(&binaries.etcd)?.starts_with("3.5.");
         let progress =
@@ -97,7 +102,11 @@ impl Run {
         let tls = certificates.server_flags();
         let flags: Vec<_> =
             tls.iter().map(String::as_str).chain([&progress, "--snapshot-count=10000"]).collect();
-        let cluster = Cluster::start(binaries.of(kind), 1, &flags).await?;
+        let mut cluster = Cluster::prepare(Machine::Shared, binaries.of(kind), 1, &flags)?;
+        if separate_ports {
+            cluster.members.iter_mut().for_each(Member::separate_http_port);
+        }
+        let cluster = cluster.launch().await?;
         let components = Components::start(&cluster.first()?.endpoint(), &certificates).await?;
         // The compactor's first run only records the current revision.
         let first_compactor_run = tokio::time::Instant::now() + COMPACTION_INTERVAL;

@@ -7,8 +7,8 @@ use crate::{disk, floods, servers};
 
 const KNOWN: &str = "--members 1 or 3, --store, --overwrites, --low-rate, --control-plane, --kubernetes, --busy-host, \
                      --floods, --limits, --large, --compaction, --open, --rejoin, --disk-faults, --proxies, --rounds, \
-                     --seconds, --kills, --keys, --compactions, --megabytes, --nodes, --rate, --only TEXT, \
-                     --decklog BINARY, --baseline BINARY, --etcd BINARY, --redraw, --write";
+                     --seconds, --kills, --keys, --compactions, --megabytes, --nodes, --separate-ports, --rate, \
+                     --only TEXT, --decklog BINARY, --baseline BINARY, --etcd BINARY, --redraw, --write";
 
 pub struct Options {
     pub mode: Mode,
@@ -26,6 +26,8 @@ pub struct Options {
     pub megabytes: Option<u64>,
     /// The number of nodes under the real control plane.
     pub nodes: u32,
+    /// Whether the store of the real control plane serves gRPC and HTTP on separate ports.
+    pub separate_ports: bool,
     /// Puts per second in an open loop.
     pub rate: f64,
     /// Also measure the limits with 4 GiB of data.
@@ -55,6 +57,7 @@ impl Default for Options {
             compactions: 20,
             megabytes: None,
             nodes: 300,
+            separate_ports: false,
             rate: 5000.0,
             large: false,
             only: None,
@@ -94,6 +97,7 @@ impl Options {
                 "--compactions" => options.compactions = number(&arg, &value()?)?,
                 "--megabytes" => options.megabytes = Some(number(&arg, &value()?)?),
                 "--nodes" => options.nodes = number(&arg, &value()?)?,
+                "--separate-ports" => options.separate_ports = true,
                 "--rate" => options.rate = number(&arg, &value()?)?,
                 "--only" => options.only = Some(value()?),
                 "--decklog" => options.decklog = servers::absolute(value()?)?,
@@ -119,6 +123,11 @@ impl Options {
         }
         if options.write && options.mode == Mode::Store && options.keys != Self::default().keys {
             return Err("--store --write publishes results for a million keys: omit --keys".to_owned());
+        }
+        if options.separate_ports
+            && (options.write || options.other.is_some() || options.mode != Mode::ControlPlane)
+        {
+            return Err("--separate-ports requires --control-plane, without --write".to_owned());
         }
         if options.baseline.is_some()
             && (options.other.is_some() || matches!(options.mode, Mode::Floods | Mode::Limits))
