@@ -33,6 +33,10 @@ async fn long_leases_fit_into_little_memory() {
         });
     }
     let id = clients.join_all().await[0];
+    // The leader starts the deadlines of new leases at its next check, or when a client asks for a remaining TTL. A
+    // lease whose deadline starts after the clock has advanced needs no checkpoint, so the first round would be short.
+    members.write("granted").await;
+    seconds_left(&members, id).await;
     for _ in 0..ROUNDS {
         run_checkpoint_round(&members, leader(&members).await).await;
     }
