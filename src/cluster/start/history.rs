@@ -109,9 +109,12 @@ pub(super) fn relation<'a>(local: &ClusterView, other: &'a ClusterView) -> Relat
 /// Returns whether two logs belong to one history, so that their last entries show which has more writes.
 ///
 /// Unlike `relation`, this ignores incarnations if `--initial-cluster-state=auto` bootstrapped the cluster, because
-/// only a copy of its directories can have the same cluster ID. One lineage is enough to show this, and a member that
-/// joined with `existing` has none. The incarnations can still differ: if a member loses its directory before any peer
-/// has met it, it bootstraps again with the same member ID, and the first directory may come back later.
+/// only a copy of its directories can have the same cluster ID. The incarnations can still differ: if a member loses
+/// its directory before any peer has met it, it bootstraps again with the same member ID, and the first directory may
+/// come back later.
+///
+/// Either member's lineage can show that `auto` was used. Requiring both would exclude a member that joined with
+/// `--initial-cluster-state=existing`, which has no lineage but may have the newest log.
 pub(super) fn logs_are_comparable(local: &ClusterView, other: &ClusterView) -> bool {
     let has_unique_id = |view: &ClusterView| view.lineage.as_ref().is_some_and(|it| it.token.is_some());
     local.cluster == other.cluster
