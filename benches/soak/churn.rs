@@ -93,7 +93,12 @@ async fn members_leak_nothing_under_churn() {
     churn.long_lived.clear();
     let members = &churn.members;
     for member in members.all() {
-        retry(|| async { members.level(member).check_near(first[member]) }).await;
+        // The number of backup files rises and falls with each full backup, so time must pass between attempts.
+        retry(|| async {
+            members.pass_time(PAUSE_SECONDS).await;
+            members.level(member).check_near(first[member])
+        })
+        .await;
         println!(
             "member {member}, first: {}\nmember {member}, last:  {}",
             first[member],

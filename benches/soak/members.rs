@@ -12,6 +12,7 @@ use decklog::net::{Dialer, Target, Tls};
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use futures_util::future::join_all;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -20,7 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::clock::FastClock;
 use crate::launch::{Launch, Process, decklog_program};
 use crate::level::Level;
-use crate::retry;
+use crate::{operations, retry};
 
 pub const PASSWORD: &str = "secret";
 /// The CA expires shortly after the simulated year, so the members must have logged a warning by then.
@@ -186,8 +187,16 @@ impl Members {
 
     /// Advances the clock, writes a key, and waits until that write is in the backup. By then, the members' timers have
     /// fired and the short leases have expired.
+    ///
+    /// The clock advances one second at a time, with a linearizable read from each member in between. A longer jump
+    /// could look like a stalled disk or a dead peer, which would move the leadership or close a connection.
     pub async fn pass_time(&self, seconds: u64) {
-        self.clock.advance(seconds);
+        let channels: Vec<_> = self.all().map(|member| self.connect(member)).collect();
+        for _ in 0..seconds {
+            self.clock.advance(1);
+            join_all(channels.iter().map(|channel| retry(|| operations::read(channel.clone(), None)))).await;
+        }
+        drop(channels);
         let revision = self.write("passed").await;
         retry(|| async {
             let saved = self.backup_span()["to"]["revision"].as_i64();

@@ -208,7 +208,7 @@ async fn log_in(channel: Channel) -> Result<(), Status> {
     read(channel, Some(token)).await
 }
 
-async fn read(channel: Channel, token: Option<String>) -> Result<(), Status> {
+pub async fn read(channel: Channel, token: Option<String>) -> Result<(), Status> {
     let mut request = Request::new(pb::RangeRequest { key: "last".into(), ..Default::default() });
     if let Some(token) = token {
         request.metadata_mut().insert("token", token.parse().expect("a token is ASCII"));
