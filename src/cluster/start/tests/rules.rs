@@ -188,6 +188,7 @@ fn a_directory_replaced_during_bootstrap_defers_to_a_newer_log() {
     assert_waits(&advice([Some(&by_auto); 2], true), "m-2 has the newest data");
     // A member that joined with `existing` has no lineage.
     assert_waits(&advice([Some(&by_auto), None], true), "--continue-alone=m-2:");
+    assert_waits(&advice([None, Some(&by_auto)], true), "--continue-alone=m-2:");
     // No code is offered until the other member has read its log.
     assert_waits(&advice([Some(&by_auto); 2], false), "If it cannot, stop m-2");
     // Without `auto`, an unrelated cluster can have the same IDs, and the length of its log proves nothing.
