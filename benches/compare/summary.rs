@@ -71,8 +71,8 @@ pub fn headlines(reports: &[Report]) -> Result<String, String> {
         measured.max_by(|left, right| left.0.total_cmp(&right.0))
     {
         let measure = if pointer == ONCE { String::new() } else { format!(", {measure}") };
-        let name =
-            format!("[worst result](benches/results/{}.md): {}{measure}", report.mode.name(), case.name);
+        let page = report.mode.name();
+        let name = format!("[worst in this suite](benches/results/{page}.md): {}{measure}", case.name);
         text += &headline(&name, case, pointer);
     }
     text += &match find_report(reports, ThreeMembers)?.seconds {
