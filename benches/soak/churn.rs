@@ -105,13 +105,21 @@ async fn members_leak_nothing_under_churn() {
             members.level(member)
         );
     }
-    let mut has_follower = false;
+    assert!(
+        some_member_never_led(members).await,
+        "each member has led, and a leader may free what a follower keeps"
+    );
+}
+
+async fn some_member_never_led(members: &Members) -> bool {
     for member in members.all() {
         let id = members.status(member).await.header.expect("a header").member_id;
         let as_leader = |line: &str| line.contains("elected leader") && line.contains(&format!("{id:x}"));
-        has_follower |= !members.log(member).lines().any(as_leader);
+        if !members.log(member).lines().any(as_leader) {
+            return true;
+        }
     }
-    assert!(has_follower, "each member has led, and a leader may free what a follower keeps");
+    false
 }
 
 impl Churn {
