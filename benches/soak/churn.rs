@@ -158,11 +158,15 @@ impl Churn {
 }
 
 /// Returns the allowed memory growth for one kind of churn. Resident memory includes pages that the allocator uses only
-/// in part, so some growth is normal. For a million leases or watchers, the limit is under 6 bytes each, so a leaked ID
-/// exceeds it. A step of key churn builds and frees a large index, which leaves up to 10 MiB more of partly used pages.
-/// The limit for keys is 22 bytes each, which is still less than one leaked key.
+/// in part, so some growth is normal. For leases and watchers, the limit is under 6 bytes each, so a leaked ID exceeds
+/// it. A step of key churn builds and frees a large index, which leaves up to 10 MiB more of partly used pages. The
+/// limit for keys is 22 bytes each, which is still less than one leaked key.
 fn max_growth(kind: Kind) -> u64 {
-    if kind == Kind::Keys { 16 * MIB } else { 4 * MIB }
+    match kind {
+        Kind::Keys => 16 * MIB,
+        Kind::Leases => 8 * MIB,
+        Kind::Watches | Kind::Logins | Kind::Connections => 4 * MIB,
+    }
 }
 
 /// The bytes by which the memory of a member has grown from the first steps to the last.

@@ -44,9 +44,14 @@ impl Kind {
     }
 
     /// Returns how many operations of this kind to run. Logins and connections get a fortieth of `operations`, because
-    /// a million password hashes or TLS handshakes would take hours.
+    /// a million password hashes or TLS handshakes would take hours. Leases get twice as many, because resident memory
+    /// varies by about 4 MiB during lease churn, which is too close to what a million leaked IDs would add.
     pub fn count_for(self, operations: u64) -> u64 {
-        if matches!(self, Self::Logins | Self::Connections) { operations / 40 } else { operations }
+        match self {
+            Self::Keys | Self::Watches => operations,
+            Self::Leases => 2 * operations,
+            Self::Logins | Self::Connections => operations / 40,
+        }
     }
 }
 
