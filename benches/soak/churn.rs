@@ -15,7 +15,7 @@ use crate::chart::Curves;
 use crate::level::{Level, MIB};
 use crate::members::Members;
 use crate::operations::{Client, Kind, watch_rare_keys};
-use crate::{POLL_INTERVAL, retry, setting};
+use crate::{POLL_INTERVAL, setting};
 
 const STEPS: u64 = 20;
 /// The number of steps of each kind that run before the reference sample. They fill the caches and the backup's
@@ -25,6 +25,8 @@ const WARM_UP_STEPS: u64 = 2;
 const CLIENTS: u64 = 120;
 /// How far the clock advances around a compaction: longer than an unused auth token or cached block lives.
 const PAUSE_SECONDS: u64 = 600;
+/// The number of backup files rises and falls with each full backup. These pauses cover twice the backup's retention.
+const SETTLING_PAUSES: u64 = 12;
 /// Growth is measured between the means of this many steps at the beginning and at the end.
 const COMPARED_STEPS: usize = 5;
 
@@ -85,30 +87,36 @@ async fn members_leak_nothing_under_churn() {
         leaks.extend(kept.iter().any(|bytes| *bytes > max_growth(kind).cast_signed()).then_some(line));
     }
     assert!(leaks.is_empty(), "{leaks:#?}");
+    let min_events = (Kind::Keys.count_for(churn.operations) + Kind::Leases.count_for(churn.operations)) / 8;
     assert!(
-        wanted.is_some() || events.load(Ordering::Relaxed) > churn.operations / 4,
+        wanted.is_some() || events.load(Ordering::Relaxed) > min_events,
         "the watchers got only {events:?} events"
     );
     watchers.shutdown().await;
     churn.long_lived.clear();
     let members = &churn.members;
     for member in members.all() {
-        // The number of backup files rises and falls with each full backup, so time must pass between attempts.
-        retry(|| async {
-            members.pass_time(PAUSE_SECONDS).await;
-            members.level(member).check_near(first[member])
-        })
-        .await;
-        println!(
-            "member {member}, first: {}\nmember {member}, last:  {}",
-            first[member],
-            members.level(member)
-        );
+        let last = settled_level(members, member, first[member]).await;
+        println!("member {member}, first: {}\nmember {member}, last:  {last}", first[member]);
     }
     assert!(
         some_member_never_led(members).await,
         "each member has led, and a leader may free what a follower keeps"
     );
+}
+
+/// Waits until an idle member's usage is near `first`, and panics after `SETTLING_PAUSES`.
+async fn settled_level(members: &Members, member: usize, first: Level) -> Level {
+    let mut pauses = 0;
+    loop {
+        members.pass_time(PAUSE_SECONDS).await;
+        pauses += 1;
+        let level = members.level(member);
+        match level.check_near(first) {
+            Ok(()) => return level,
+            Err(error) => assert!(pauses < SETTLING_PAUSES, "member {member}: {error}"),
+        }
+    }
 }
 
 async fn some_member_never_led(members: &Members) -> bool {

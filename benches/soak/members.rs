@@ -187,16 +187,11 @@ impl Members {
 
     /// Advances the clock, writes a key, and waits until that write is in the backup. By then, the members' timers have
     /// fired and the short leases have expired.
-    ///
-    /// The clock advances one second at a time, with a linearizable read from each member in between. A longer jump
-    /// could look like a stalled disk or a dead peer, which would move the leadership or close a connection.
     pub async fn pass_time(&self, seconds: u64) {
         let channels: Vec<_> = self.all().map(|member| self.connect(member)).collect();
         for _ in 0..seconds {
-            self.clock.advance(1);
-            join_all(channels.iter().map(|channel| retry(|| operations::read(channel.clone(), None)))).await;
+            self.tick(&channels).await;
         }
-        drop(channels);
         let revision = self.write("passed").await;
         retry(|| async {
             let saved = self.backup_span()["to"]["revision"].as_i64();
@@ -204,10 +199,17 @@ impl Members {
                 return Ok(());
             }
             // The backup saves every three seconds.
-            self.clock.advance(1);
+            self.tick(&channels).await;
             Err(format!("the backup ends at {saved:?}, and lacks revision {revision}"))
         })
         .await;
+    }
+
+    /// Advances the clock by one second, and waits for a linearizable read on each channel. A longer jump could look
+    /// like a stalled disk or a dead peer, which would move the leadership or close a connection.
+    async fn tick(&self, channels: &[Channel]) {
+        self.clock.advance(1);
+        join_all(channels.iter().map(|channel| retry(|| operations::read(channel.clone(), None)))).await;
     }
 
     /// Returns the latest span of restore points without a gap, as `backup list` reports it.
