@@ -9,7 +9,8 @@ use super::super::history::Version;
 use super::leaf::Leaf;
 use super::{Inner, Node, Split, Tree, add_level, split_inner, split_leaf};
 
-const BATCH_BYTES: usize = if cfg!(test) { 4 << 10 } else { 1 << 20 };
+/// Larger batches save CPU if keys were written in random order, but raise the peak memory of a startup.
+const BATCH_BYTES: usize = if cfg!(test) { 4 << 10 } else { 256 << 10 };
 const QUEUED_BATCHES: usize = 2;
 
 type KeyVersion<'a> = (&'a [u8], Version);
