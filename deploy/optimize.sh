@@ -6,10 +6,15 @@
 # Without it, this is a build of the profile `dist` alone.
 #
 # If DECKLOG_DYNAMIC_COPY names a file, the same code is also linked dynamically into it, for tests that preload libraries.
+#
+# Each training gives a different profile, and therefore a different binary. To repeat a build, keep the profile that it
+# reports, and name that file in DECKLOG_PROFILE. The script then skips the training and needs no llvm-profdata.
 set -euo pipefail
 # shellcheck source=tests/support/members.sh
 . "$(dirname "$0")/../tests/support/members.sh"
 target=${CARGO_TARGET_DIR:-$root/target}
+# mimalloc would otherwise embed the time of the build.
+export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-0}
 say() { echo "optimize.sh: $*" >&2; }
 build() { "$root/deploy/static.sh" --bin decklog --profile dist "$@" >/dev/null; }
 final_build() {
@@ -30,7 +35,9 @@ for candidate in "$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata" 
     break
   fi
 done
-if [[ -z $profdata ]]; then
+if [[ -n ${DECKLOG_PROFILE:-} ]]; then
+  [[ -f $DECKLOG_PROFILE ]] || die "DECKLOG_PROFILE names no file: '$DECKLOG_PROFILE'; unset it to train a new profile"
+elif [[ -z $profdata ]]; then
   say "there is no llvm-profdata of LLVM $llvm, so this build has no profile; rustup component add llvm-tools installs it"
   program=$target/dist/decklog
   final_build --target-dir "$target"
@@ -91,13 +98,18 @@ train() { # train MEMBER...
   stop_cleanly "$@" "$1-learner"
 }
 
-with_flag -Cprofile-generate build
-say "training"
-scheme=http train single
-scheme=https train m1 m2 m3
-"$profdata" merge --output="$work/merged" "$work"/*.profraw
+if [[ -n ${DECKLOG_PROFILE:-} ]]; then
+  cp "$DECKLOG_PROFILE" "$work/merged"
+else
+  with_flag -Cprofile-generate build
+  say "training"
+  scheme=http train single
+  scheme=https train m1 m2 m3
+  "$profdata" merge --output="$work/merged" "$work"/*.profraw
+fi
 # Cargo sees only the name of the profile, so the name follows the content.
 profile=$target/$(sha256sum <"$work/merged" | cut -c1-16).profdata
 rm -f "$target"/*.profdata
 mv "$work/merged" "$profile"
+say "building with the profile $profile"
 with_flag "-Cprofile-use=$profile" final_build
