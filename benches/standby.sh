@@ -136,7 +136,7 @@ cat <<PAGE
 
 [\`benches/standby.sh\`](../standby.sh) runs three voters and a standby on one machine, without TLS or a backup. The standby has \`--memory-limit 256MiB\`. Its link has a round trip of 100 ms, an MTU of 9000 and no loss. Each row is one run on a new cluster with about 50 MB of data, whose leader gets $RATE puts of 1 KB per second. No put failed.
 
-Measured: $(date --utc +%F), $build build, $machine. etcd $("$etcd" --version | sed -n 's/^etcd Version: //p') runs with \`--snapshot-count 10000\`.
+Measured: $(date --utc +%F), $build build (SHA-256 $(sha256sum <"$binary" | cut -c1-8)), $machine. etcd $("$etcd" --version | sed -n 's/^etcd Version: //p') runs with \`--snapshot-count 10000\`.
 
 ## Lag
 

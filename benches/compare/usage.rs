@@ -4,6 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
+use aws_lc_rs::digest::{SHA256, digest};
+
 pub const MIB: f64 = (1 << 20) as f64;
 /// The unit of times in /proc, on every Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -16,6 +18,12 @@ fn read(path: &str) -> Result<String, String> {
     std::fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))
 }
 
+/// The first eight hex digits of the file's SHA-256, which tell two builds of one version apart.
+fn short_checksum(path: &str) -> Result<String, String> {
+    let bytes = std::fs::read(path).map_err(|error| format!("{path}: {error}"))?;
+    Ok(digest(&SHA256, &bytes).as_ref()[..4].iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
 /// The date, the build, the machine, and its load in the last minute.
 pub fn environment(binary: &str) -> Result<String, String> {
     let day = std::process::Command::new("date").args(["--utc", "+%F"]).output();
@@ -24,11 +32,14 @@ pub fn environment(binary: &str) -> Result<String, String> {
     let models = cpus.lines().filter_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let models: Vec<&str> = models.map(|(_, model)| model).collect();
     let load = read("/proc/loadavg")?;
-    // deploy/optimize.sh puts its build into a directory with this name.
-    let build = if binary.contains("/optimized/") { "shipped build" } else { "plain build" };
     let version = crate::servers::version(binary, "Git SHA: decklog ")?;
+    // deploy/optimize.sh puts its build into a directory with this name.
+    let build = match binary.contains("/optimized/") {
+        true => format!("shipped build of {version} (SHA-256 {})", short_checksum(binary)?),
+        false => format!("plain build of {version}"),
+    };
     Ok(format!(
-        "{}, {build} of {version}, {} x {}; initial load average {}",
+        "{}, {build}, {} x {}; initial load average {}",
         String::from_utf8_lossy(&day).trim(),
         models.len(),
         models.first().unwrap_or(&"?"),
