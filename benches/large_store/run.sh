@@ -8,7 +8,7 @@
 #   files     that store through snapshot save, restore, export and import; 15 minutes, 40 GB
 #   three     three members with 8 GB of data (THREE_MB) and 1 GiB; one is away, and then wiped; 25 minutes, 45 GB
 #   bytes     the bytes on the disk for a start, and for random overwrites in 2 GB (BYTES_MB, BYTES_ROUNDS); 10 minutes
-#   space     directory size and work for 200 compactions of 1 GB (SPACE_MB, SPACE_ROUNDS, SPACE_VALUES); 30 minutes
+#   space     directory size and work for repeated compactions of 1 GB (SPACE_MB, SPACE_ROUNDS, SPACE_VALUES); 10 minutes
 #   etcd      etcd and Decklog in turn at profile 5000; 25 minutes
 #   recovery  etcd and Decklog in turn: one of three members with 8 GB (RECOVERY_MB) and 6 GiB (RECOVERY_MIB) is restarted,
 #             defragmented and replaced, each within 600 s (RECOVERY_SECONDS); up to 90 minutes, and
@@ -19,6 +19,7 @@
 # DIR keeps data, logs and the load tool's results. PROFILE chooses another profile, and KUBE_FLAGS has more flags for
 # the load tool, for example "--seconds 60". RIVAL is the path of any etcd, or of an earlier Decklog; by default etcd is
 # in $DECKLOG_PEERS. SERVER measures another Decklog under the load of BINARY. ALONE=1 leaves etcd out of the last three parts.
+# RECOVERY_MB and SPACE_VALUES may list several sizes, separated by spaces.
 # shellcheck disable=SC2034 # The parts use the variables.
 set -euo pipefail
 # shellcheck source=tests/support/members.sh
@@ -87,6 +88,7 @@ timed() { # timed NAME ARGUMENTS...: runs a command of Decklog
   cat time
 }
 
+echo "SHA-256 of the measured Decklog binary: $(sha256sum <"$server" | cut -c1-8)"
 for part in "${@:3}"; do
   echo "== $part"
   # shellcheck source=/dev/null

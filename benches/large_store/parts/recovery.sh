@@ -3,7 +3,6 @@
 # defragmented and replaced. Each case lasts until that member serves a linearizable read within a second, or, as a
 # learner, has the revision that the leader had just before. The members share one disk, so they get a longer election
 # timeout. The floor is the time to copy the defragmented store of the third member to a new file over loopback.
-keys=$((${RECOVERY_MB:-8000} * 100))
 # etcd may never catch up if its database exceeds its memory, so a case is abandoned after this time.
 max_seconds=${RECOVERY_SECONDS:-600}
 members=(recovery-{1,2,3})
@@ -63,8 +62,7 @@ quietly() { "$@" >/dev/null; }
 # With the mount option `discard`, the device stays busy for a while after large files are removed.
 settle() { sync --file-system . && sleep 10; }
 
-assign_urls "${members[@]}"
-for program in "${compared[@]}"; do
+measure_cluster() {
   print_version "$program"
   rm -rf "${members[@]}" recovery-?.log
   seed=0
@@ -94,4 +92,11 @@ for program in "${compared[@]}"; do
   echo "elections: $(($(status recovery-1 RaftTerm) - term)); the leader's directory: $(gigabytes recovery-1)"
   crash "${members[@]}"
   rm -rf "${members[@]}"
+}
+
+assign_urls "${members[@]}"
+for megabytes in ${RECOVERY_MB:-8000}; do
+  echo "-- $megabytes MB"
+  keys=$((megabytes * 100))
+  for program in "${compared[@]}"; do measure_cluster; done
 done

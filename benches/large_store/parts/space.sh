@@ -19,6 +19,8 @@ await_rest() {
 
 for size in ${SPACE_VALUES:-10000 500}; do
   keys=$((${SPACE_MB:-1000} * 1000000 / size))
+  # Each compaction of small values rewrites most of the store, so they get fewer rounds.
+  rounds=${SPACE_ROUNDS:-$((size < 4096 ? 20 : 200))}
   rm -rf space space.log
   launch space "${SPACE_MEMORY_MIB:-1024}" "$server"
   await_member space
@@ -26,7 +28,7 @@ for size in ${SPACE_VALUES:-10000 500}; do
   compact
   await_rest
   # One line for each round: bytes read, bytes written, and after its compaction contents, block files and directory.
-  for round in $(seq "${SPACE_ROUNDS:-200}"); do
+  for round in $(seq "$rounds"); do
     read=$(io rchar) written=$(io wchar)
     load put --total $((keys / 20)) --seed "$round"
     compact
