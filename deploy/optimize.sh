@@ -7,8 +7,8 @@
 #
 # If DECKLOG_DYNAMIC_COPY names a file, the same code is also linked dynamically into it, for tests that preload libraries.
 #
-# Each training gives a different profile, and therefore a different binary. To repeat a build, keep the profile that it
-# reports, and name that file in DECKLOG_PROFILE. The script then skips the training and needs no llvm-profdata.
+# Each training gives a different profile, and therefore a different binary. To repeat a build, copy the profile that it
+# reports, and name the copy in DECKLOG_PROFILE. The script then skips the training and needs no llvm-profdata.
 set -euo pipefail
 # shellcheck source=tests/support/members.sh
 . "$(dirname "$0")/../tests/support/members.sh"
@@ -37,6 +37,9 @@ for candidate in "$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata" 
 done
 if [[ -n ${DECKLOG_PROFILE:-} ]]; then
   [[ -f $DECKLOG_PROFILE ]] || die "DECKLOG_PROFILE names no file: '$DECKLOG_PROFILE'; unset it to train a new profile"
+  # rustc only warns about a file in another format, and then builds without a profile.
+  cmp --silent --bytes=8 "$DECKLOG_PROFILE" <(printf '\377lprofi\201') ||
+    die "DECKLOG_PROFILE is not a merged LLVM profile: '$DECKLOG_PROFILE'; decompress it, or unset the variable"
 elif [[ -z $profdata ]]; then
   say "there is no llvm-profdata of LLVM $llvm, so this build has no profile; rustup component add llvm-tools installs it"
   program=$target/dist/decklog
