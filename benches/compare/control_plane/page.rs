@@ -27,7 +27,7 @@ const COUNTERS: [(&str, &str, &str, f64); 9] = [
 const METHOD: &str = "kube-apiserver, the controller manager and the scheduler run against one member. A driver simulates the nodes: it renews \
 their leases, reports pod status and sends events. It also rolls out Deployments one at a time, each with a Service.
 
-- The member uses kubeadm's flags, including mTLS. etcd then serves gRPC and HTTP on one port, which uses more CPU than \
+- The member uses kubeadm's flags, including mTLS. etcd then serves gRPC and HTTP on one port, which can use more CPU than \
 with `--listen-client-http-urls`.
 - The measurement lasts two minutes and includes two compactions. By default, Kubernetes compacts every five minutes and so retains more history.
 - The cluster is only minutes old. Events expire after an hour, so an older cluster has more keys and needs more memory.
