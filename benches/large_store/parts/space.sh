@@ -19,7 +19,7 @@ await_rest() {
 
 for size in ${SPACE_VALUES:-10000 500}; do
   keys=$((${SPACE_MB:-1000} * 1000000 / size))
-  # Each compaction of small values rewrites most of the store, so they get fewer rounds.
+  # With small values, each compaction rewrites most of the store, so fewer rounds keep the run short.
   rounds=${SPACE_ROUNDS:-$((size < 4096 ? 20 : 200))}
   rm -rf space space.log
   launch space "${SPACE_MEMORY_MIB:-1024}" "$server"
