@@ -19,7 +19,7 @@
 # DIR keeps data, logs and the load tool's results. PROFILE chooses another profile, and KUBE_FLAGS has more flags for
 # the load tool, for example "--seconds 60". RIVAL is the path of any etcd, or of an earlier Decklog; by default etcd is
 # in $DECKLOG_PEERS. SERVER measures another Decklog under the load of BINARY. ALONE=1 leaves etcd out of the last three parts.
-# RECOVERY_MB and SPACE_VALUES may list several sizes, separated by spaces.
+# RECOVERY_MB and SPACE_VALUES may list several sizes, separated by spaces. RECOVERY_MIB may then list a limit for each size.
 # shellcheck disable=SC2034 # The parts use the variables.
 set -euo pipefail
 # shellcheck source=tests/support/members.sh

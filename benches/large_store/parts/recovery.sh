@@ -7,7 +7,7 @@
 max_seconds=${RECOVERY_SECONDS:-600}
 members=(recovery-{1,2,3})
 member() { # member NAME FLAGS...
-  launch "$1" "${RECOVERY_MIB:-6144}" "$program" --initial-cluster "$(initial_cluster "${members[@]}")" \
+  launch "$1" "$memory_mib" "$program" --initial-cluster "$(initial_cluster "${members[@]}")" \
     --election-timeout 3000 --auto-compaction-mode periodic --auto-compaction-retention 30s "${@:2}"
 }
 load() { "$decklog" bench --json --endpoint "${client_url[recovery-1]}" --keys "$keys" --value-size 10000 --warm-up 0 "$@"; }
@@ -95,8 +95,12 @@ measure_cluster() {
 }
 
 assign_urls "${members[@]}"
-for megabytes in ${RECOVERY_MB:-8000}; do
-  echo "-- $megabytes MB"
-  keys=$((megabytes * 100))
+read -ra sizes <<<"${RECOVERY_MB:-8000}"
+read -ra limits <<<"${RECOVERY_MIB:-6144}"
+((${#limits[@]} == 1 || ${#limits[@]} == ${#sizes[@]})) || die "RECOVERY_MIB needs one limit, or one for each size in RECOVERY_MB"
+for index in "${!sizes[@]}"; do
+  keys=$((sizes[index] * 100))
+  memory_mib=${limits[index]:-${limits[0]}}
+  echo "-- ${sizes[index]} MB with $memory_mib MiB of memory"
   for program in "${compared[@]}"; do measure_cluster; done
 done
