@@ -37,7 +37,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::config::{AwsVariables, BackupLocation};
-pub use crate::renamed::backup::run;
 use crate::state::{etcd_files, snapshot};
 pub(crate) use catalog::{Span, Timeline};
 pub(crate) use change_log::{FetchedSegment, Segment, SegmentAuthor, SegmentHeader};

@@ -20,13 +20,12 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! The other public modules are the server's internals. They remain usable, but are hidden from this documentation.
+//! The other public modules are the server's internals. They are public only for its tests and benchmarks, and can
+//! change in any release.
 
 // The layers are listed from top to bottom, and each uses only those below it. The comment above each one keeps rustfmt
 // from sorting them.
 
-// Compatibility aliases for public items that have been renamed.
-mod renamed;
 // etcdctl, etcdutl and the other commands.
 mod tools;
 // A server embedded in another application.
@@ -45,10 +44,8 @@ mod telemetry;
 pub mod client_error;
 // The stages of the write pipeline: consensus, apply, store and watch.
 mod pipeline;
-// The continuous backup, in a directory or in S3. The module is public only because earlier releases exported this
-// path.
-#[doc(hidden)]
-pub mod backup;
+// The continuous backup, in a directory or in S3.
+mod backup;
 // The replicated state.
 #[doc(hidden)]
 pub mod state;
@@ -72,45 +69,22 @@ mod tests;
 
 // The library exports modules without their layer, as in `decklog::ids`. Code inside this crate uses the full path.
 #[doc(hidden)]
-pub use api::front;
+pub use api::{front, rpc, v2::is_valid_v2_request};
 #[doc(hidden)]
-pub use base::{ids, reply_queue, version, yielding};
+pub use base::{ids, inbox, reply_queue, version, yielding};
 #[doc(hidden)]
-pub use cluster::{background, discovery, leader};
+pub use cluster::{background, discovery, leader, peers};
 #[doc(hidden)]
 pub use net::login;
 #[doc(hidden)]
-pub use pipeline::{apply, persist};
-#[doc(hidden)]
-pub use renamed::{
-    bench, command, consensus, console, datadir, inbox, lease, metrics, mvcc, peers, rpc, snapshot, watch,
-};
+pub use pipeline::{apply, consensus, persist, watch};
 #[doc(hidden)]
 pub use server::{process, turn};
 #[doc(hidden)]
-pub use state::{alarm, auth, etcd_files, members};
+pub use state::{alarm, auth, command, etcd_files, lease, members, mvcc, snapshot};
 #[doc(hidden)]
-pub use telemetry::logging;
+pub use storage::datadir;
 #[doc(hidden)]
-pub use tools::{health, inspect, run_tool, terminal};
-
-#[deprecated(since = "0.2.0", note = "use `reply_queue`")]
+pub use telemetry::{logging, metrics};
 #[doc(hidden)]
-pub mod courier {
-    pub use crate::base::reply_queue::Outbox;
-
-    pub type Courier = crate::base::reply_queue::ReplyQueue;
-}
-
-#[deprecated(since = "0.2.0", note = "use `yielding`")]
-#[doc(hidden)]
-pub mod give_way {
-    pub use crate::base::yielding::{
-        lower_priority as from_here_on, yield_cpu as for_a_moment, yield_cpu_after as after,
-    };
-
-    pub type Steps = crate::base::yielding::YieldCounter;
-}
-
-#[doc(hidden)]
-pub use api::v2::is_valid_v2_request;
+pub use tools::{bench, health, inspect, run_tool, terminal};
