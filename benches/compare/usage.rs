@@ -136,6 +136,9 @@ pub fn drop_cached(path: &Path) -> std::io::Result<()> {
     if path.is_dir() {
         return std::fs::read_dir(path)?.try_for_each(|entry| drop_cached(&entry?.path()));
     }
+    if path.is_symlink() {
+        return Ok(());
+    }
     let file = std::fs::File::open(path)?;
     file.sync_data()?;
     Ok(rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?)

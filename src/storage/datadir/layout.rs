@@ -5,7 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -14,7 +14,7 @@ use super::{
     v2_data, votes,
 };
 use crate::storage::check_writable;
-use crate::storage::disk::{make_directory, make_private};
+use crate::storage::disk::{fsync_dir, make_directory, make_private};
 
 pub(super) const MEMBER: &str = "member";
 /// The file with the persisted state of the startup decision. It is always in `member/`, so that it is deleted together
@@ -37,8 +37,10 @@ const MEMBER_FILES: [&str; 11] = [
 /// The directory below `member/` that contains etcd's database, and the name of the database file.
 pub(super) const ETCD_SNAP_DIR: &str = "snap";
 pub(super) const ETCD_DATABASE: &str = "db";
-/// The text that is written in place of etcd's database file, so that etcd refuses to start. Without it, etcd could
-/// serve an empty store from this directory.
+/// The target of the symbolic link that replaces etcd's database file. Its directory does not exist, so etcd cannot
+/// create a database and serve an empty store, and a backup job that copies the file fails instead of saving nothing.
+const LINK_TARGET: &str = "decklog-has-no-such-file/use-etcdctl-snapshot-save";
+/// The text that replaces etcd's database file on a file system without symbolic links. It only keeps etcd out.
 const PLACEHOLDER: &str = "This directory holds data of Decklog. This file only keeps etcd out. It is NOT a backup: use \
                     etcdctl snapshot save FILE.\nTo move to etcd, run: decklog export DATA-DIR";
 const _: () = assert!(PLACEHOLDER.len() == 166, "a damaged note of any release is recognized by its length");
@@ -99,16 +101,24 @@ impl DataDirPaths {
         self.create().and_then(|()| create_dir(&self.wal_dir))
     }
 
-    /// Writes a placeholder in place of etcd's database file, so that etcd refuses to start here. Does nothing if that
-    /// file exists, or if the member's files are not in `member/`.
+    /// Puts a dangling symbolic link in place of etcd's database file, so that etcd refuses to start here. Does nothing
+    /// if the member's files are not in `member/`. The directory must not hold etcd's data.
     pub fn keep_etcd_out(&self) -> Result<(), Error> {
         let dir = self.member_dir.join(ETCD_SNAP_DIR);
-        let has_placeholder = fs::metadata(dir.join(ETCD_DATABASE)).is_ok_and(|metadata| metadata.len() > 0);
-        if has_placeholder || self.member_dir == self.root {
+        let database = dir.join(ETCD_DATABASE);
+        if database.is_symlink() || self.member_dir == self.root {
             return Ok(());
         }
-        let written =
-            make_directory(&dir).and_then(|()| replace_file(&dir, "db.new", ETCD_DATABASE, PLACEHOLDER));
+        make_directory(&dir).map_err(|source| io_error(&dir, source))?;
+        // A link that a crash has left under the temporary name is complete, so it is used as it is.
+        let link = dir.join("db.link");
+        let written = if link.is_symlink() || symlink(LINK_TARGET, &link).is_ok() {
+            fs::rename(&link, &database).and_then(|()| fsync_dir(&dir))
+        } else if fs::metadata(&database).is_ok_and(|metadata| metadata.len() > 0) {
+            Ok(())
+        } else {
+            replace_file(&dir, "db.new", ETCD_DATABASE, PLACEHOLDER)
+        };
         written.map_err(|source| io_error(&dir, source))
     }
 

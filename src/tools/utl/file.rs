@@ -48,13 +48,13 @@ pub(super) fn hash(path: &Path, revision: i64, format: &str) -> Result<String, E
 }
 
 /// Fails if the file is missing, with etcdutl's message, which includes the system call `call`. Also rejects
-/// `member/snap/db` in a Decklog directory: etcd runbooks use that path, but Decklog keeps only a placeholder there.
+/// `member/snap/db` in a Decklog directory: etcd runbooks use that path, but Decklog keeps no database there.
 pub(super) fn check(path: &Path, call: &'static str) -> Result<(), Error> {
-    if !path.try_exists().map_err(|source| Error::Io(path.to_owned(), source))? {
-        return Err(Error::Missing(call, path.to_owned()));
-    }
     if path.ends_with("member/snap/db") && path.ancestors().nth(3).is_some_and(is_decklog_dir) {
         return Err(Error::NoDatabase(path.to_owned()));
+    }
+    if !path.try_exists().map_err(|source| Error::Io(path.to_owned(), source))? {
+        return Err(Error::Missing(call, path.to_owned()));
     }
     Ok(())
 }

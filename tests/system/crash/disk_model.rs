@@ -9,6 +9,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
@@ -16,6 +17,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 use crate::crash::trace::{Action, FileId, WrittenBytes};
+use crate::support::directories::file_content;
 
 /// The unit in which the model writes files. Pages of zeros are skipped and stay holes.
 const PAGE: usize = 4096;
@@ -55,6 +57,7 @@ pub struct Overwrite {
 enum Node {
     File { durable: Vec<u8>, pending: Vec<(u64, Change)> },
     Directory { durable: BTreeMap<String, FileId>, pending: Vec<(u64, NameChange)> },
+    Symlink { target: PathBuf },
 }
 
 #[derive(Clone)]
@@ -125,6 +128,9 @@ impl DiskModel {
             durable.insert(name_of(&path), id);
             if path.is_dir() {
                 self.load(&path);
+            } else if let Ok(target) = fs::read_link(&path) {
+                self.paths.insert(path, id);
+                self.nodes.insert(id, Node::Symlink { target });
             } else {
                 let bytes = fs::read(&path).expect("the file can be read");
                 self.paths.insert(path, id);
@@ -146,6 +152,10 @@ impl DiskModel {
             }
             Action::MakeDirectory { path, file } => {
                 self.nodes.insert(*file, Node::Directory { durable: BTreeMap::new(), pending: Vec::new() });
+                self.set(path, *file, None);
+            }
+            Action::Symlink { path, target, file } => {
+                self.nodes.insert(*file, Node::Symlink { target: target.clone() });
                 self.set(path, *file, None);
             }
             Action::Write { file, offset, bytes } => {
@@ -188,6 +198,7 @@ impl DiskModel {
         let has_pending = |path: &Path| match &self.nodes[&self.paths[path]] {
             Node::File { pending, .. } => !pending.is_empty(),
             Node::Directory { pending, .. } => !pending.is_empty(),
+            Node::Symlink { .. } => false,
         };
         !has_pending(path) && path.parent().is_some_and(|parent| !has_pending(parent))
     }
@@ -211,7 +222,7 @@ impl DiskModel {
         let time = self.time;
         match self.nodes.get_mut(&file).expect("the file is known") {
             Node::File { pending, .. } => pending.push((time, change)),
-            Node::Directory { .. } => panic!("a write to a directory"),
+            Node::Directory { .. } | Node::Symlink { .. } => panic!("a write to a directory or link"),
         }
     }
 
@@ -233,7 +244,7 @@ impl DiskModel {
         let parent = self.paths[path.parent().expect("the path is below the root")];
         match self.nodes.get_mut(&parent).expect("the directory is known") {
             Node::Directory { pending, .. } => pending.push((time, change)),
-            Node::File { .. } => panic!("the parent of {} is a file", path.display()),
+            Node::File { .. } | Node::Symlink { .. } => panic!("the parent of {} is a file", path.display()),
         }
     }
 
@@ -247,6 +258,7 @@ impl DiskModel {
             Node::File { durable, pending } => {
                 write_file(to, &bytes_after_cut(durable, pending, kept_changes, random))
             }
+            Node::Symlink { target } => symlink(target, to).expect("a link can be created"),
             Node::Directory { durable, pending } => {
                 fs::create_dir(to).expect("a directory can be created");
                 let mut names = durable.clone();
@@ -279,6 +291,7 @@ impl Node {
                 let later = pending.partition_point(|(at, _)| *at < started);
                 pending.drain(..later).for_each(|(_, change)| change.apply(durable));
             }
+            Self::Symlink { .. } => {}
             Self::Directory { durable, pending } => {
                 let later = pending.partition_point(|(at, _)| *at < started);
                 pending.drain(..later).for_each(|(_, change)| change.apply(durable));
@@ -374,7 +387,7 @@ fn assert_same_files(model: &Path, real: &Path) {
         if model.is_dir() {
             assert_same_files(&model, &real);
         } else {
-            let [expected, found] = [&model, &real].map(|path| fs::read(path).expect("the file can be read"));
+            let [expected, found] = [&model, &real].map(|path| file_content(path));
             let difference = || expected.iter().zip(&found).position(|(expected, found)| expected != found);
             assert!(
                 expected == found,

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use decklog::wire::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
 
+use crate::support::directories::copy_file;
 use crate::crash::damaged_files::assert_refused_start;
 use crate::crash::history::value_of;
 use crate::crash::process::{Member, Process};
@@ -63,7 +64,7 @@ fn copy(part: Part, path: &str, from: &Path, to: &Path) {
             copy(part, &format!("{path}/{}", name.display()), from, to);
         }
     } else if part_of_file == part {
-        fs::copy(from.join(path), to.join(path)).expect("the file can be copied");
+        copy_file(&from.join(path), &to.join(path));
     }
 }
 

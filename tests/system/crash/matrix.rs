@@ -66,7 +66,7 @@ const FILE_KINDS: [FileKind; 17] = [
     FileKind::new("blocks", &["member/store/blocks-*/1"], Need::Nothing),
     FileKind::new("outlines", &["member/store/blocks-*/outlines-1"], Need::Nothing),
     FileKind::new("ballast", &["member/store/ballast"], Need::Nothing),
-    FileKind::new("etcd-note", &["member/snap/db*"], Need::Nothing),
+    FileKind::new("etcd-link", &["member/snap/db*"], Need::Nothing),
     FileKind::new("certificates", &["fixtures/*"], Need::Certificates),
     FileKind::new("leftovers", &LEFTOVERS, Need::CreatedByTest),
 ];

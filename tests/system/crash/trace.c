@@ -39,7 +39,7 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-enum op { CREATE = 1, MKDIR, WRITE, TRUNCATE, RENAME, REMOVE, SYNC_BEGIN, SYNC_END, EXCHANGE };
+enum op { CREATE = 1, MKDIR, WRITE, TRUNCATE, RENAME, REMOVE, SYNC_BEGIN, SYNC_END, EXCHANGE, SYMLINK };
 
 struct __attribute__((packed)) record {
     uint32_t length;
@@ -325,6 +325,16 @@ static int traced_remove(int directory, const char *path, int flags) {
 int unlink(const char *path) { return traced_remove(AT_FDCWD, path, 0); }
 int unlinkat(int directory, const char *path, int flags) { return traced_remove(directory, path, flags); }
 int rmdir(const char *path) { return traced_remove(AT_FDCWD, path, AT_REMOVEDIR); }
+
+int symlink(const char *target, const char *path) {
+    char absolute[PATH_MAX];
+    if (!resolve(AT_FDCWD, path, absolute)) return REAL(symlink)(target, path);
+    pthread_mutex_lock(&lock);
+    int result = REAL(symlink)(target, path);
+    if (result == 0) record_names(SYMLINK, absolute, target, identity_of_path(absolute));
+    pthread_mutex_unlock(&lock);
+    return result;
+}
 
 int link(const char *from, const char *to) {
     char absolute[PATH_MAX];

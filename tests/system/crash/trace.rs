@@ -20,6 +20,7 @@ pub struct Record {
 pub enum Action {
     Create { path: PathBuf, file: FileId },
     MakeDirectory { path: PathBuf, file: FileId },
+    Symlink { path: PathBuf, target: PathBuf, file: FileId },
     Write { file: FileId, offset: u64, bytes: WrittenBytes },
     Truncate { file: FileId, length: u64 },
     Rename { from: PathBuf, to: PathBuf },
@@ -107,6 +108,7 @@ fn parse_action(trace: &Arc<Vec<u8>>, position: usize) -> Action {
         7 => Action::SyncBegin { file, number: argument },
         8 => Action::SyncEnd { path, file, number: argument },
         9 => Action::Exchange { from: path, to: text(HEADER_BYTES + path_length, other_length) },
+        10 => Action::Symlink { path, target: text(HEADER_BYTES + path_length, other_length), file },
         unknown => panic!("the trace has a record of unknown kind {unknown} at {position}"),
     }
 }

@@ -106,7 +106,7 @@ async fn root_restores_for_the_owner_of_the_directory() {
     ] {
         let output = run(&mut restore(&launch, &format!("saved {flags}")));
         assert_eq!(output.code, Some(0), "{output:?}");
-        for path in created.iter().flat_map(|name| tree(&dir.join(name))) {
+        for path in created.iter().flat_map(|name| tree(&dir.join(name))).filter(|path| !path.is_symlink()) {
             let found = path.metadata().expect("the file exists");
             assert_eq!((found.uid(), found.gid()), (owner, owner), "{}", path.display());
         }

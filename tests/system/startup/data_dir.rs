@@ -10,6 +10,7 @@ use std::path::Path;
 use std::process::Command;
 
 use super::{LIMIT, assert_refused, list_names, run_in};
+use crate::support::directories::file_content;
 use crate::support::captured::CapturedProcess;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
@@ -38,7 +39,7 @@ fn content(dir: &Path) -> Vec<(String, Vec<u8>)> {
             found.push((name.clone(), Vec::new()));
             found.extend(content(&path).into_iter().map(|(below, bytes)| (format!("{name}/{below}"), bytes)));
         } else {
-            found.push((name, fs::read(path).expect("the file can be read")));
+            found.push((name, file_content(&path)));
         }
     }
     found

@@ -148,7 +148,7 @@ async fn installers_get_the_same_member_as_from_etcd() {
 
 /// Talos's runbook copies `member/snap/db`, and Talos restores that file with the library of etcdutl.
 #[tokio::test]
-async fn snap_db_says_it_is_not_a_backup_and_talos_recovers_from_a_rescue() {
+async fn snap_db_is_no_snapshot_and_talos_recovers_from_a_rescue() {
     let Some(etcdutl) = peer_or_skip("the recovery of Talos", "etcdutl") else { return };
     let node = Node::all().find(|node| node.installer == "Talos").expect("the list has Talos");
     let server = node.start(decklog_program(), &[]).await;
@@ -156,12 +156,6 @@ async fn snap_db_says_it_is_not_a_backup_and_talos_recovers_from_a_rescue() {
     drop(server);
     node.run(Path::new("cp"), "-r data copy");
     node.wipe();
-    let placeholder =
-        fs::read_to_string(node.dir.path().join("copy/member/snap/db")).expect("the file is a text");
-    assert!(
-        placeholder.contains("NOT a backup") && placeholder.contains("etcdctl snapshot save"),
-        "{placeholder}"
-    );
     assert_ne!(node.try_run(&etcdutl, "snapshot status copy/member/snap/db").code, Some(0));
 
     node.run(decklog_program(), "rescue copy db.snapshot");

@@ -1,6 +1,8 @@
 //! Copies of data directories, for tests that damage them or start another process on them.
 
 use std::fs;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 /// Copies a directory recursively.
@@ -12,9 +14,23 @@ pub fn copy_tree(from: &Path, to: &Path) {
         if path.is_dir() {
             copy_tree(&path, &target);
         } else {
-            fs::copy(&path, &target).expect("the file can be copied");
+            copy_file(&path, &target);
         }
     }
+}
+
+/// Copies a file. A symbolic link, such as `member/snap/db`, is copied as a link.
+pub fn copy_file(from: &Path, to: &Path) {
+    match fs::read_link(from) {
+        Ok(target) => symlink(target, to).expect("the link can be created"),
+        Err(_is_file) => fs::copy(from, to).map(drop).expect("the file can be copied"),
+    }
+}
+
+/// Returns the bytes of a file, or the target of a symbolic link.
+pub fn file_content(path: &Path) -> Vec<u8> {
+    let target = fs::read_link(path).map(|target| target.into_os_string().into_vec());
+    target.or_else(|_is_file| fs::read(path)).expect("the file can be read")
 }
 
 /// Returns the directory of sled's current files within a data directory. Its name changes at each startup.

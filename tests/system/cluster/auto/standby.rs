@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use super::split_brain::FENCED;
 use super::{FAST, Hosts};
+use crate::support::directories::file_content;
 use crate::cluster::members::{Cluster, Options, channel};
 use crate::cluster::membership::{add_despite_elections, list_members};
 use crate::cluster::network::Link;
@@ -115,7 +116,7 @@ impl Hosts {
 fn file_checksums(path: &Path) -> BTreeMap<PathBuf, u32> {
     match fs::read_dir(path) {
         Ok(entries) => entries.flatten().flat_map(|entry| file_checksums(&entry.path())).collect(),
-        Err(_is_file) => [(path.to_owned(), crc32c::crc32c(&fs::read(path).expect("it is readable")))].into(),
+        Err(_is_file) => [(path.to_owned(), crc32c::crc32c(&file_content(path)))].into(),
     }
 }
 

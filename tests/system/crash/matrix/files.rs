@@ -10,7 +10,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
-use crate::support::directories::live_database;
+use crate::support::directories::{file_content, live_database};
 
 const PAGE_BYTES: usize = 4096;
 /// Corruption is placed within this prefix of a file. In these tests, only files that reserve space are longer.
@@ -28,12 +28,14 @@ impl Damage {
     /// Corrupts the file at `path`. Returns `false` if the file has nothing to corrupt, or if the member has just
     /// removed it.
     pub fn apply(self, path: &Path, random: &mut StdRng) -> bool {
+        if self == Self::Missing {
+            return fs::remove_file(path).is_ok();
+        }
         let Ok(file) = File::options().read(true).write(true).open(path) else { return false };
         let mut bytes = Vec::new();
         (&file).take(MAX_SEARCHED_BYTES).read_to_end(&mut bytes).expect("the file can be read");
         let damaged = match (self, used_offset(&bytes, random)) {
-            (Self::Missing, _) => return fs::remove_file(path).is_ok(),
-            (_, None) => return false,
+            (Self::Missing, _) | (_, None) => return false,
             (Self::FlippedBit, Some(at)) => {
                 file.write_all_at(&[bytes[at] ^ (1_u8 << random.random_range(0..8_u8))], at as u64)
             }
@@ -89,7 +91,7 @@ pub fn copy(from: &Path, to: &Path) {
 /// Replaces the matching files by those of an older directory, if it has any. Returns whether they differ.
 pub fn put_back(older: &Path, root: &Path, patterns: &[&str]) -> bool {
     let (old, new) = (matching(older, patterns), matching(root, patterns));
-    let read = |path: &PathBuf| fs::read(path).expect("the file can be read");
+    let read = |path: &PathBuf| file_content(path);
     if old.is_empty() || old.iter().map(read).eq(new.iter().map(read)) {
         return false;
     }

@@ -45,7 +45,7 @@ async fn moving_the_member_directory_away_resets_the_member() {
     let (data, member) = (launch.data_dir(), launch.data_dir().join("member"));
     assert_eq!([put_once(&launch).await, put_once(&launch).await], [2, 3]);
     assert_eq!(list_names(&data), ["member"]);
-    assert!(member.join("wal").is_dir() && member.join("snap/db").is_file());
+    assert!(member.join("wal").is_dir() && member.join("snap/db").is_symlink());
     fs::rename(&member, data.join("member.old")).expect("the folder can be moved");
     assert_eq!(put_once(&launch).await, 2);
     fs::remove_dir_all(&member).expect("the folder exists");
@@ -182,6 +182,24 @@ async fn etcd_does_not_start_on_the_directory() {
         assert!(output.code != Some(0) && output.stderr_text().contains("member/snap/db"), "{output:?}");
         assert!(content(&launch.data_dir()) == before, "etcd {flags:?} has changed the directory");
     }
+}
+
+/// Backup jobs written for etcd copy `member/snap/db`, which holds no data here. They must fail instead of saving nothing.
+#[tokio::test]
+async fn copying_the_database_file_of_etcd_fails() {
+    let launch = Launch::new(decklog_program(), &[]);
+    let succeeds = |script: &str| {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", script]).current_dir(launch.data_dir()).output().expect("sh runs").status.success()
+    };
+    put_once(&launch).await;
+    assert!(!succeeds("cp member/snap/db ../saved") && !succeeds("gzip -c member/snap/db"));
+    // `kubeadm upgrade` copies the whole directory.
+    assert!(succeeds("cp -r . ../copy"));
+    // Earlier releases wrote a text file, which the next start replaces.
+    assert!(succeeds("rm member/snap/db && echo 'This directory holds data of Decklog.' >member/snap/db"));
+    assert_eq!(put_once(&launch).await, 3);
+    assert!(!succeeds("cp member/snap/db ../saved"));
 }
 
 /// The archive holds a data directory from the first release with `member/`. That release restored a snapshot with
