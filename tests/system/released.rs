@@ -3,10 +3,11 @@
 //!
 //! - `one-killed`, `one-stopped`, `three-stopped`: data directories that the release wrote
 //! - `moved-stopped`: three members that were migrated from etcd, if the release could do that
-//! - `partial-killed`: a member with 8,000 keys, of which 80 were deleted before a partial compaction (`6f03ccc` only)
+//! - `partial-killed`: a member with 8,000 keys, of which 80 were deleted before a partial compaction (since `6f03ccc`)
 //! - `one.json`: the revision and the key-value pairs of the single member
 //! - `snapshot.db`: the single member's data as a snapshot, if the release could save one
 //! - `backup`: the single member's data as a backup whose key is 32 zero bytes, if the release could write one
+//! - `followed`: a backup of etcd that `backup follow` wrote, with the same key (since `2bd5b45`)
 //! - `flags.txt`: each flag with its default
 
 use std::fs;
@@ -23,6 +24,7 @@ use decklog::wire::etcdserverpb::{
     AuthDisableRequest, AuthenticateRequest, HashKvRequest, PutRequest, RangeRequest,
 };
 use serde_json::{Value, json};
+use sha1::{Digest, Sha1};
 use tonic::{Code, Request};
 
 use crate::support::server::{Launch, Server, decklog_program};
@@ -39,7 +41,7 @@ struct Release {
     has_backup: bool,
 }
 
-const RELEASES: [Release; 8] = [
+const RELEASES: [Release; 9] = [
     Release {
         commit: "f862fe8",
         single_member_hash: 3_824_729_120,
@@ -96,6 +98,13 @@ const RELEASES: [Release; 8] = [
         has_users: true,
         has_backup: true,
     },
+    Release {
+        commit: "2bd5b45",
+        single_member_hash: 2_423_852_667,
+        clusters: &[("three-stopped", 3_861_474_512), ("moved-stopped", 2_219_258_027)],
+        has_users: true,
+        has_backup: true,
+    },
 ];
 
 /// The names of the three members, and the peer ports stored in their data directories.
@@ -142,6 +151,11 @@ impl Release {
         assert_eq!(old.kvs[0].decode().expect("a pair").value, "second 53");
         kv.put(put()).await.expect("written");
     }
+}
+
+fn releases_since(commit: &str) -> &'static [Release] {
+    let releases: &[Release] = &RELEASES;
+    &releases[releases.iter().position(|release| release.commit == commit).expect("it is listed")..]
 }
 
 fn output(command: &mut Command) -> Vec<u8> {
@@ -205,15 +219,31 @@ async fn a_store_with_a_partial_compaction_opens() {
         let keys = KvClient::new(server.channel.clone()).range(keys).await.expect("the server answers");
         assert_eq!((keys.into_inner().count, hash(server).await), (7920, 1_302_518_434));
     };
-    let release = RELEASES.iter().find(|release| release.commit == "6f03ccc").expect("it is listed");
-    let launch = Launch::new(decklog_program(), &[]);
-    release.unpack("partial-killed", &launch.data_dir());
-    let mut server = Server::launch(launch).await;
-    check(&server).await;
-    // The full compaction (sweep) at startup removes the tombstones. Any deleted key whose put it missed would reappear
-    // after a restart.
-    assert!(server.wait_for_log(r#""partial":false"#).await);
-    check(&Server::launch(server.stop().await).await).await;
+    for release in releases_since("6f03ccc") {
+        let launch = Launch::new(decklog_program(), &[]);
+        release.unpack("partial-killed", &launch.data_dir());
+        let mut server = Server::launch(launch).await;
+        check(&server).await;
+        // The full compaction (sweep) at startup removes the tombstones. Any deleted key whose put it missed would reappear
+        // after a restart.
+        assert!(server.wait_for_log(r#""partial":false"#).await);
+        check(&Server::launch(server.stop().await).await).await;
+    }
+}
+
+#[test]
+fn backups_of_etcd_open() {
+    for release in releases_since("2bd5b45") {
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        release.unpack("followed", &dir.path().join("backup"));
+        fs::write(dir.path().join("key"), BASE64_STANDARD.encode([0; 32])).expect("written");
+        let mut open = Command::new(decklog_program());
+        open.current_dir(dir.path()).env("ETCD_BACKUP_KEY_FILE", "key");
+        open.args(["open", "backup", "--"]).arg(decklog_program()).args(["ctl", "get", "", "--prefix"]);
+        // This is the digest of the 198 keys and values that the release itself reads from its backup.
+        let digest = Sha1::digest(output(&mut open));
+        assert_eq!(format!("{digest:x}"), "30519e8dbd9422f83915099a99343eb644e8eb5d", "{}", release.commit);
+    }
 }
 
 #[tokio::test]

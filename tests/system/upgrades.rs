@@ -37,6 +37,7 @@ releases! {
     from_5d34dfa: "5d34dfa",
     from_3c17404: "3c17404",
     from_6f03ccc: "6f03ccc",
+    from_2bd5b45: "2bd5b45",
 }
 
 /// Three members that reach each other directly, and etcdctl as their client.

@@ -7,10 +7,10 @@ use std::path::Path;
 
 use decklog::wire::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
 
-use crate::support::directories::copy_file;
 use crate::crash::damaged_files::assert_refused_start;
 use crate::crash::history::value_of;
 use crate::crash::process::{Member, Process};
+use crate::support::directories::copy_file;
 
 /// Keys that are added before each part is copied.
 const KEYS: u64 = 60;

@@ -54,7 +54,9 @@ async fn read_only_files_are_reported_at_startup() {
     let binary = launch.folder.path().join("decklog");
     copy_executable(decklog_program(), &binary);
     if is_root() {
-        tree(launch.folder.path()).iter().for_each(|path| std::os::unix::fs::lchown(path, Some(NOBODY), None).expect("root may"));
+        tree(launch.folder.path())
+            .iter()
+            .for_each(|path| std::os::unix::fs::lchown(path, Some(NOBODY), None).expect("root may"));
     }
     let spare = tree(&data.join("member/wal"))
         .into_iter()

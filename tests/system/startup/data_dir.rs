@@ -10,8 +10,8 @@ use std::path::Path;
 use std::process::Command;
 
 use super::{LIMIT, assert_refused, list_names, run_in};
-use crate::support::directories::file_content;
 use crate::support::captured::CapturedProcess;
+use crate::support::directories::file_content;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
 

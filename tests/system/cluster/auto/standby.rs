@@ -11,7 +11,6 @@ use tokio::sync::watch;
 
 use super::split_brain::FENCED;
 use super::{FAST, Hosts};
-use crate::support::directories::file_content;
 use crate::cluster::members::{Cluster, Options, channel};
 use crate::cluster::membership::{add_despite_elections, list_members};
 use crate::cluster::network::Link;
@@ -20,6 +19,7 @@ use crate::cluster::resize::expect;
 use crate::cluster::tls::{authority, certificates, use_https};
 use crate::kubernetes::{ApiServer, CONFIG_MAPS, config_map, version_of};
 use crate::support::certificates::{Authority, CertificateOptions};
+use crate::support::directories::file_content;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::decklog_program;
 use crate::support::transfers::try_transfer;
