@@ -180,7 +180,7 @@ function backup({ standbys, move, scrape }) {
   const seconds = scrape.sum("decklog_backup_unsaved_seconds");
   if (!move && standbys.length) return tile("Backup", "–", "see the standby's own console");
   if (seconds === undefined) return tile("Backup", "–", move ? "unknown" : "etcd has no continuous backup");
-  if (!seconds && !scrape.sum("decklog_backup_enabled")) return tile("Backup", "Off", "enable with --backup-to");
+  if (!seconds && !scrape.sum("decklog_backup_enabled")) return tile("Backup", "–", "the members write none");
   const age = h(
     "span",
     seconds > BACKUP_WARNING_SECONDS ? "bad" : "",

@@ -78,7 +78,7 @@ pub(super) fn unused_protections(cluster: &ClusterState) -> Vec<(&'static str, &
     };
     let all = [
         ("etcd_debugging_mvcc_compact_revision", ("compaction", "No compaction has run yet.")),
-        ("decklog_backup_enabled", ("continuous backup", "Continuous backup is disabled.")),
+        ("decklog_backup_enabled", ("continuous backup", "The members write no continuous backup.")),
     ];
     all.into_iter().filter(|(metric, _)| is_unused(*metric)).map(|(_, words)| words).collect()
 }

@@ -40,9 +40,13 @@ const UNHEALTHY_SYMPTOMS: [&str; 4] = ["unreachable", "quorum", "lag", "disk"];
 
 const DAY_SECONDS: f64 = 86_400.0;
 const CERTIFICATE_DAYS: f64 = 14.0;
-/// With fewer WAL fsyncs than this between the doctor's two samples of a member's metrics, the `disk` check evaluates
-/// the member's whole uptime instead.
+/// The fewest WAL fsyncs between the doctor's two samples that give a meaningful 99th percentile. With fewer, the `disk`
+/// check also evaluates the member's whole uptime.
 const MIN_FLUSHES: f64 = 100.0;
+/// A disk this slow cannot complete `MIN_FLUSHES` during a run, so it is recognized by its mean fsync time.
+const SLOW_MEAN_SECONDS: f64 = 0.05;
+/// A high mean causes a finding only with this many slow WAL fsyncs, so that one spike on a quiet member does not.
+const MIN_FLUSHES_FOR_MEAN: f64 = 3.0;
 /// The fewest slow WAL fsyncs that cause a finding, so that one latency spike does not. The corresponding Prometheus
 /// alert instead waits ten minutes before it fires.
 const MIN_SLOW_FLUSHES: f64 = 10.0;
@@ -144,24 +148,60 @@ fn disk(server: &Server, _: &ClusterState, findings: &mut Vec<Finding>) -> Optio
         let text = format!("The {} disk is {}.", fault.label("disk")?, fault.label("cause")?);
         findings.push(Finding::warning(text, remedy));
     }
-    let (all, slow) = flush_counts(metrics)?;
-    let (all, slow, period) = match server.first.metrics.as_ref().and_then(flush_counts) {
-        Some(first) if all - first.0 >= MIN_FLUSHES => (all - first.0, slow - first.1, "During this run"),
-        _ => (all, slow, "Since startup"),
-    };
-    if slow >= MIN_SLOW_FLUSHES && slow > all / 100.0 {
-        findings
-            .push(Finding::warning(format!("{period}, {slow} of {all} WAL fsyncs took over 16 ms."), remedy));
-    }
+    let uptime = Flushes::of(metrics)?;
+    let run = server.first.metrics.as_ref().and_then(Flushes::of).map(|first| uptime.since(first));
+    let texts = [
+        run.and_then(|run| run.slow_mean().or_else(|| run.slow_share().filter(|_| run.all >= MIN_FLUSHES)))
+            .map(|text| format!("During this run, {text}.")),
+        uptime
+            .slow_share()
+            .filter(|_| run.is_none_or(|run| run.all < MIN_FLUSHES))
+            .map(|text| format!("Since startup, {text}.")),
+    ];
+    findings.extend(texts.into_iter().flatten().map(|text| Finding::warning(text, remedy)));
     Some(())
 }
 
-/// Returns the total number of WAL fsyncs, and the number that took over 16 ms. The Prometheus alert for slow fsyncs
-/// has a threshold of 10 ms, but the histogram has no such bucket, so the next larger one is used.
-fn flush_counts(metrics: &Scrape) -> Option<(f64, f64)> {
-    let all = metrics.sum("etcd_disk_wal_fsync_duration_seconds_count")?;
-    let mut buckets = metrics.series("etcd_disk_wal_fsync_duration_seconds_bucket");
-    Some((all, all - buckets.find(|bucket| bucket.label("le") == Some("0.016"))?.value))
+/// The WAL fsyncs of a member during some period.
+#[derive(Clone, Copy)]
+struct Flushes {
+    all: f64,
+    /// The number that took over 16 ms. The Prometheus alert for slow fsyncs has a threshold of 10 ms, but the
+    /// histogram has no such bucket, so the next larger one is used.
+    slow: f64,
+    seconds: f64,
+}
+
+impl Flushes {
+    fn of(metrics: &Scrape) -> Option<Self> {
+        let all = metrics.sum("etcd_disk_wal_fsync_duration_seconds_count")?;
+        let mut buckets = metrics.series("etcd_disk_wal_fsync_duration_seconds_bucket");
+        let fast = buckets.find(|bucket| bucket.label("le") == Some("0.016"))?.value;
+        Some(Self {
+            all,
+            slow: all - fast,
+            seconds: metrics.sum("etcd_disk_wal_fsync_duration_seconds_sum")?,
+        })
+    }
+
+    fn since(self, earlier: Self) -> Self {
+        Self {
+            all: self.all - earlier.all,
+            slow: self.slow - earlier.slow,
+            seconds: self.seconds - earlier.seconds,
+        }
+    }
+
+    fn slow_mean(self) -> Option<String> {
+        let mean = self.seconds / self.all;
+        (self.slow >= MIN_FLUSHES_FOR_MEAN && mean > SLOW_MEAN_SECONDS)
+            .then(|| format!("{} WAL fsyncs took {:.0} ms on average", self.all, mean * 1000.0))
+    }
+
+    fn slow_share(self) -> Option<String> {
+        (self.slow >= MIN_SLOW_FLUSHES && self.slow > self.all / 100.0)
+            .then(|| format!("{} of {} WAL fsyncs took over 16 ms", self.slow, self.all))
+    }
 }
 
 fn uptime_minutes(server: &Server, cluster: &ClusterState) -> Option<f64> {

@@ -68,17 +68,29 @@ fn findings_text(servers: impl Into<Vec<Server>>) -> String {
         .collect()
 }
 
+/// Returns the findings for two samples, each with the number of all fsyncs, that of the slow ones, and their seconds.
+fn disk_findings(samples: [(u32, u32, f64); 2]) -> String {
+    let name = "etcd_disk_wal_fsync_duration_seconds";
+    let [first, last] = samples.map(|(all, slow, seconds)| {
+        format!("{name}_count {all}\n{name}_sum {seconds}\n{name}_bucket{{le=\"0.016\"}} {}", all - slow)
+    });
+    findings_text([server([&first, &last])])
+}
+
 #[test]
 fn disk_check_uses_the_interval_if_it_has_enough_fsyncs() {
-    let check = |samples: [(u32, u32); 2]| {
-        let name = "etcd_disk_wal_fsync_duration_seconds";
-        let [first, last] = samples
-            .map(|(all, slow)| format!("{name}_count {all}\n{name}_bucket{{le=\"0.016\"}} {}", all - slow));
-        findings_text([server([&first, &last])])
-    };
-    assert_eq!(check([(1000, 500), (1100, 502)]), "");
-    assert!(check([(1000, 500), (1099, 500)]).contains("Since startup, 500 of 1099"));
-    assert!(check([(90_000, 0), (90_100, 20)]).contains("During this run, 20 of 100"));
+    assert_eq!(disk_findings([(1000, 500, 10.0), (1100, 502, 10.2)]), "");
+    assert!(disk_findings([(1000, 500, 10.0), (1099, 500, 10.1)]).contains("Since startup, 500 of 1099"));
+    assert!(disk_findings([(90_000, 0, 90.0), (90_100, 20, 91.0)]).contains("During this run, 20 of 100"));
+}
+
+#[test]
+fn a_disk_too_slow_for_a_hundred_fsyncs_is_found_after_a_long_healthy_uptime() {
+    let healthy = (50_000_000, 0, 50_000.0);
+    let text = disk_findings([healthy, (50_000_010, 10, 50_005.0)]);
+    assert!(text.contains("During this run, 10 WAL fsyncs took 500 ms on average"), "{text}");
+    assert_eq!(disk_findings([healthy, (50_000_004, 1, 50_000.5)]), "", "one spike is no finding");
+    assert_eq!(disk_findings([healthy, healthy]), "");
 }
 
 #[test]

@@ -88,7 +88,7 @@ class ClusterPage(PageTest):
     def test_a_move_is_shown(self) -> None:
         member = self.machine.member()
         self.driver.get(member.page)
-        self.see("Backup Off", ".tile")
+        self.see("the members write none", ".tile")
         self.see("Server Decklog", ".tile")
         member.tool("move", "back", "--to=3.5")
         self.see("In progress members may run etcd 3.5.0", ".tile")
