@@ -195,6 +195,11 @@ impl RecentLoad {
     }
 }
 
+/// Returns the longest prefix under which the traffic of `key` can be counted.
+pub(crate) fn counted_prefix(key: &[u8]) -> &[u8] {
+    prefix::first_parts(&key[..key.len().min(MAX_PREFIX_BYTES)], COUNTED_PARTS)
+}
+
 /// Sorts rows by descending load. A call weighs as much as 4 KiB of data, so one large list request ranks above many
 /// small calls.
 fn busiest_first<K>(totals: BTreeMap<K, Traffic>) -> impl Iterator<Item = (K, Traffic)> {

@@ -86,6 +86,7 @@ pub(super) struct ConsoleServer {
     names: Vec<String>,
     secret: String,
     read_only: bool,
+    is_copy: bool,
     client: EtcdClient,
     members: MemberClients,
 }
@@ -104,7 +105,8 @@ async fn serve(Arguments { port, cluster, read_only, connection }: Arguments) ->
     let trusted = TrustPolicy::from_flags(cluster, &connection.access.tls);
     let (names, members) =
         (client.endpoints(), MemberClients::new(client.with_timeout(Some(MEMBER_TIMEOUT)), trusted));
-    let console = ConsoleServer { listener, names, secret: new_secret(), read_only, client, members };
+    let console =
+        ConsoleServer { listener, names, secret: new_secret(), read_only, is_copy: false, client, members };
     let text = format!("Open {}\nKeep the link private: it grants your permissions.\n", console.link()?);
     if terminal::print(&text) != ExitCode::SUCCESS {
         return Ok(ExitCode::FAILURE);
@@ -125,7 +127,7 @@ impl ConsoleServer {
             vec![format!("Temporary copy of {source}")],
             MemberClients::new(client.clone(), TrustPolicy::Endpoints),
         );
-        Ok(Self { listener, names, secret: new_secret(), read_only, client, members })
+        Ok(Self { listener, names, secret: new_secret(), read_only, is_copy: true, client, members })
     }
 
     pub(super) fn link(&self) -> io::Result<String> {
@@ -170,7 +172,7 @@ impl ConsoleServer {
             }
             (&Method::GET, ui::SESSION) => {
                 let (endpoints, user) = (&self.names, self.client.user());
-                let session = json!({ "endpoints": endpoints, "user": user, "read_only": self.read_only });
+                let session = json!({ "endpoints": endpoints, "user": user, "read_only": self.read_only, "is_copy": self.is_copy });
                 ui::response(StatusCode::OK, JSON, session.to_string())
             }
             _ => ui::response(StatusCode::NOT_FOUND, TEXT, "404 page not found\n"),

@@ -210,7 +210,7 @@ fn describe_load(endpoint: &str, load: &LoadResponse) -> String {
         text += &row(prefix.traffic, &name);
     }
     if !load.clients.is_empty() {
-        text += &header("CLIENT");
+        text += &header("CLIENT (all keys)");
     }
     for client in &load.clients {
         text += &row(

@@ -129,6 +129,20 @@ async fn du_and_top_list_the_largest_and_busiest_prefixes() {
 }
 
 #[tokio::test]
+async fn top_does_not_report_an_uncounted_prefix_as_idle() {
+    let server = Server::start(decklog_program(), &[]).await;
+    put(&server, "/a/b/c/d/key".to_owned(), 100).await.expect("written");
+    put(&server, "/a/name".to_owned(), 100).await.expect("written");
+    for (prefix, counted) in [("/a/b/c/d/", "/a/b/c/"), ("/a/name", "/a/")] {
+        let (succeeded, lines) = run_tool(&server, &["top", prefix]);
+        assert!(!succeeded && lines[0].contains(&format!("use the prefix \"{counted}\"")), "{lines:?}");
+    }
+    for prefix in ["/a/b/c/", "/a/b/c", "/idle/"] {
+        assert!(run_tool(&server, &["top", prefix]).0, "{prefix}");
+    }
+}
+
+#[tokio::test]
 async fn the_tools_say_that_etcd_has_no_report() {
     let Some(etcd) = peer_or_skip("usage of etcd", "etcd") else { return };
     let server = Server::start(&etcd, &["--unsafe-no-fsync"]).await;

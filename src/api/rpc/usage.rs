@@ -13,6 +13,7 @@ use crate::client_error::ClientError;
 use crate::state::auth::Access;
 use crate::state::command::Kind;
 use crate::state::mvcc::MAX_NAME_BYTES;
+use crate::telemetry::load::counted_prefix;
 use crate::wire::console::quotas_server::Quotas;
 use crate::wire::console::{PrefixQuotasRequest, PrefixQuotasResponse};
 use crate::wire::etcdserverpb as pb;
@@ -60,14 +61,21 @@ impl Usage for KvService {
                 users.check(&identity, (&key).max(&zero), end.as_ref().unwrap_or(&zero), Access::Read).is_ok()
             };
             let mut prefixes = recent.prefixes(&prefix, may_read);
+            // An empty report would claim that the prefix is idle, although its traffic is counted at a higher level.
+            if prefixes.is_empty() && counted_prefix(&prefix) != prefix {
+                return Err(Status::invalid_argument(format!(
+                    "load is not counted at this level, but only for whole path segments, three at most; use the prefix \"{}\"",
+                    prefix::printable(counted_prefix(&prefix))
+                )));
+            }
             let mut clients =
                 if users.check_admin(&identity).is_ok() { recent.clients() } else { Vec::new() };
             prefixes.truncate(limit);
             clients.truncate(limit);
-            Response::new(LoadResponse { header, seconds: recent.time.as_secs_f64(), prefixes, clients })
+            Ok(Response::new(LoadResponse { header, seconds: recent.time.as_secs_f64(), prefixes, clients }))
         };
         let _scan_guard = Account::of(&extensions).lock_scan().await;
-        long_work::read(report).await
+        long_work::read(report).await?
     }
 }
 

@@ -27,6 +27,8 @@ export const session = {
   user: "",
   /** `decklog ui --read-only` refuses all writes, so the page offers none. */
   isReadOnly: false,
+  /** Whether the page shows the temporary copy of `decklog open`. */
+  isCopy: false,
   /** Called when the server wants a login. */
   onRefused: () => {},
 };
@@ -38,10 +40,11 @@ export async function connect() {
     localStorage.setItem("secret", secret);
     history.replaceState(null, "", "#/cluster");
   }
-  /** @type {{ endpoints?: string[], user?: string, read_only?: boolean }} */
+  /** @type {{ endpoints?: string[], user?: string, read_only?: boolean, is_copy?: boolean }} */
   const found = await (await send("session.json")).json();
   session.endpoints = found.endpoints ?? [];
   session.isReadOnly = found.read_only ?? false;
+  session.isCopy = found.is_copy ?? false;
   session.user = found.user ?? sessionStorage.getItem("user") ?? "";
 }
 

@@ -1,6 +1,6 @@
 // The versions of a key since the last compaction, the newest first. Each shows its differences from the one before.
 
-import { OUT_OF_RANGE, range, unless, watch } from "./api.js";
+import { OUT_OF_RANGE, range, session, unless, watch } from "./api.js";
 import { diffView } from "./diff.js";
 import { badge, button, fill, h, load, note, problem } from "./dom.js";
 import { putBack } from "./edit.js";
@@ -10,6 +10,7 @@ import { comparable, valueView } from "./value.js";
 const VERSIONS_PER_PAGE = 10;
 const MAX_DELETIONS = 20;
 const COMPACTED = "Older versions were compacted.";
+const NOT_IN_COPY = "This copy has no older versions. If its source is a continuous backup, open an earlier --revision.";
 
 /**
  * @param {Bytes} key @param {KeyValue | undefined} present
@@ -38,7 +39,8 @@ export function historyView(key, present, onWrite, signal) {
       shown.push(version(pair, older));
       pair = older;
     }
-    return [...shown, pair ? onDemand("Show older versions", () => versions(pair)) : note(COMPACTED)];
+    const end = note(session.isCopy ? NOT_IN_COPY : COMPACTED);
+    return [...shown, pair ? onDemand("Show older versions", () => versions(pair)) : end];
   };
 
   /** @param {KeyValue} pair @param {KeyValue} [older] */

@@ -32,7 +32,7 @@ export function showLoad(params, signal) {
         parent !== "" && note(h("a", { href: route("load") }, "Show all prefixes")),
       ),
       card(
-        "Busiest clients",
+        "Busiest clients (all keys)",
         table(["Client", ...TITLES], ofClients, "No requests, or you do not have the root role."),
       ),
     ];

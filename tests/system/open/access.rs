@@ -107,7 +107,10 @@ async fn the_console_requires_its_secret_and_shows_the_file_name() {
     assert_eq!(send("POST /v3/kv/range", "wrong").status, 403);
     assert!(send("POST /v3/kv/range", secret).body.contains("MQ=="));
     let session: Value = serde_json::from_str(&send("GET /ui/session.json", secret).body).expect("JSON");
-    assert_eq!(session, json!({ "endpoints": ["Temporary copy of saved"], "user": null, "read_only": true }));
+    assert_eq!(
+        session,
+        json!({ "endpoints": ["Temporary copy of saved"], "user": null, "read_only": true, "is_copy": true })
+    );
 }
 
 #[tokio::test]
