@@ -9,6 +9,16 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Prometheus cannot reach {{ $labels.instance }}."
+      - alert: DecklogClusterIsDown
+        # These are etcd's metrics, so a rollback to etcd raises no alert. A member that is still starting has no ID.
+        expr: >-
+          count by (job) (last_over_time(etcd_server_is_learner[1d]) == 0)
+          unless on (job) (etcd_server_is_learner == 0 and on (job, instance) etcd_server_id)
+        for: 3m
+        labels: { severity: critical }
+        annotations:
+          summary: "No voter of {{ $labels.job }} is running, or Prometheus can reach none."
+          description: "If you have removed this cluster, the alert ends after a day."
       - alert: DecklogHasNoLeader
         expr: etcd_server_has_leader == 0 unless on (job, instance) decklog_standby == 1
         for: 1m
@@ -17,12 +27,15 @@ groups:
           summary: "{{ $labels.instance }} has no leader and cannot serve writes. Check the other members."
       - alert: DecklogMemberIsLost
         # Links from and to a standby do not affect the quorum. DecklogMemberIsDown and DecklogStandbyIsBehind cover them.
+        # A member has no etcd_network_active_peers for a peer that has been down since the member started.
         expr: >-
-          etcd_network_active_peers == 0 unless on (job, instance) decklog_standby == 1
+          (max without (Local) (etcd_network_active_peers == 0) or max without (To)
+          (label_replace(rate(etcd_network_peer_sent_failures_total[2m]) > 0, "Remote", "$1", "To", "(.+)")))
+          unless on (job, instance) decklog_standby == 1
           unless on (job, Remote) label_replace(
           last_over_time(etcd_server_id[1d]) and on (job, instance) last_over_time(decklog_standby[1d]) == 1,
           "Remote", "$1", "server_id", "(.+)")
-        for: 1m
+        for: 3m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has no connection to member {{ $labels.Remote }}."

@@ -123,6 +123,42 @@ tests:
           - { labels: '{alertname="DecklogMemberIsDown", instance="d"}', value: 1 }
           - { labels: '{alertname="DecklogMemberIsLost", instance="b"}', value: 1 }
           - { labels: '{alertname="DecklogHasNoLeader", instance="c"}', value: 1 }
+  - name: a cluster without a running voter raises one critical alert
+    interval: 1m
+    input_series:
+      - { series: 'etcd_server_is_learner{job="down", instance="a"}', values: 0x5 stale }
+      - { series: 'etcd_server_is_learner{job="down", instance="b"}', values: 0x5 stale }
+      - { series: 'etcd_server_is_learner{job="down", instance="standby"}', values: 1x20 }
+      - { series: 'etcd_server_id{job="down", instance="standby"}', values: 1x20 }
+      - { series: 'etcd_server_is_learner{job="waiting", instance="a"}', values: 0x20 }
+      - { series: 'etcd_server_id{job="waiting", instance="a"}', values: 1x5 stale }
+      - { series: 'etcd_server_is_learner{job="one voter runs", instance="a"}', values: 0x5 stale }
+      - { series: 'etcd_server_is_learner{job="one voter runs", instance="b"}', values: 0x20 }
+      - { series: 'etcd_server_id{job="one voter runs", instance="b"}', values: 1x20 }
+      - { series: 'etcd_server_is_learner{job="restarting", instance="a"}', values: 0x18 stale }
+      - { series: 'etcd_server_id{job="restarting", instance="a"}', values: 1x18 stale }
+    promql_expr_test:
+      - expr: count by (alertname, job, severity) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="DecklogClusterIsDown", job="down", severity="critical"}', value: 1 }
+          - { labels: '{alertname="DecklogClusterIsDown", job="waiting", severity="critical"}', value: 1 }
+  - name: a peer that has been down since startup is lost, unless it is a standby or has only restarted
+    interval: 1m
+    input_series:
+      - { series: 'etcd_network_peer_sent_failures_total{instance="a", To="cc"}', values: 0+600x20 }
+      - { series: 'etcd_network_peer_sent_failures_total{instance="b", To="cc"}', values: 0+600x20 }
+      - { series: 'etcd_network_active_peers{instance="b", Local="bb", Remote="cc"}', values: 0x20 }
+      - { series: 'etcd_network_peer_sent_failures_total{instance="a", To="bb"}', values: 0x18 100x1 }
+      - { series: 'etcd_network_peer_sent_failures_total{instance="a", To="dd"}', values: 0+600x20 }
+      - { series: 'decklog_standby{instance="d"}', values: 1 stale }
+      - { series: 'etcd_server_id{instance="d", server_id="dd"}', values: 1 stale }
+    promql_expr_test:
+      - expr: count by (alertname, instance, Remote) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="DecklogMemberIsLost", instance="a", Remote="cc"}', value: 1 }
+          - { labels: '{alertname="DecklogMemberIsLost", instance="b", Remote="cc"}', value: 1 }
   - name: a diverged standby raises one alert, and a healthy one none
     interval: 1m
     input_series:

@@ -10,12 +10,13 @@ from members import DECKLOG, PEERS, ROOT, Machine, encoded, fetch, free_port, un
 
 DEPLOY = ROOT / "deploy"
 SELECTOR = re.compile(r"\b(?:etcd|decklog|grpc_server|process)_\w+(?:\{[^}]*\})?")
+SENT_FAILURES = "etcd_network_peer_sent_failures_total"
 VARIABLES = {"$job": "decklog", "$instance": ".*", "$__rate_interval": "1m"}
 
 
 class Queries(unittest.TestCase):
     def setUp(self) -> None:
-        machine = self.enterContext(Machine())
+        self.machine = machine = self.enterContext(Machine())
         flags = ["--peer-auto-tls", f"--backup-to={machine.folder / 'backup'}", "--quota-backend-bytes=1000000"]
         flags.append("--corrupt-check-time=1s")
         self.members = machine.cluster("abc", *flags)
@@ -85,6 +86,10 @@ class Queries(unittest.TestCase):
             selectors = SELECTOR.findall(rule["query"])
             self.assertTrue(selectors, rule)
             self.assertEqual(rule["health"], "ok", rule)
-            for selector in selectors:
+            for selector in set(selectors) - {SENT_FAILURES}:
                 # The members have the same data.
                 self.expect_data(selector.replace('result="different"', 'result="equal"'))
+
+        # The counter of failed messages exists only after a failure.
+        self.machine.kill("d")
+        self.expect_data(f'rate({SENT_FAILURES}{{To!=""}}[10s]) > 0')

@@ -2,7 +2,7 @@
 //! rather than fail under load.
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::{PermissionsExt, lchown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -56,7 +56,7 @@ async fn read_only_files_are_reported_at_startup() {
     if is_root() {
         tree(launch.folder.path())
             .iter()
-            .for_each(|path| std::os::unix::fs::lchown(path, Some(NOBODY), None).expect("root may"));
+            .for_each(|path| lchown(path, Some(NOBODY), None).expect("root may"));
     }
     let spare = tree(&data.join("member/wal"))
         .into_iter()
