@@ -66,12 +66,10 @@ pub(super) fn majority<'a>(known: &'a ClusterView, reports: &[&'a MemberReport])
         return Majority::Present;
     }
     let describe = |voter: &ListedMember| {
-        // The survivor may have a comparable log without being a peer. It must not be reported as lost.
+        // The survivor may have a comparable log without being a peer, if a data directory was replaced. The operator
+        // is told to keep the listed members down, so the list names this member instead.
         if voter.id == newest.member_id && relation(known, newest) != Relation::Same {
-            return format!(
-                "{} has the newest data but cannot form a quorum with this member",
-                voter.label()
-            );
+            return "this member cannot form a quorum with the one that has the newest data".to_owned();
         }
         describe_missing(voter, &peers, reports)
     };
