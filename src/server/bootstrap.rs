@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::Error;
+use super::{Error, new_cluster};
 use crate::base::ids::MemberId;
 use crate::cluster::peers::{self, KnownCluster};
 use crate::cluster::start::{FixedClusterState, Wait};
@@ -35,12 +35,11 @@ pub async fn new_identity(
     tls: &Tls,
 ) -> Result<MemberIdentity, Error> {
     let MemberConfig { id, cluster_id, initial, .. } = &config.member;
-    let other_urls = initial.iter().filter(|member| member.id != *id).flat_map(|member| &member.peer_urls);
-    let other_urls: Vec<_> = other_urls.map(ToString::to_string).collect();
+    let other_urls = other_peer_urls(config);
     match cluster_state {
         FixedClusterState::Rejoin => return rejoin(config, &other_urls, tls).await,
         FixedClusterState::Existing => return join(config, &fetch_cluster(&other_urls, tls).await?),
-        FixedClusterState::New => {}
+        FixedClusterState::New => new_cluster::check_no_data_expected(config, tls).await?,
     }
     // If no peer responds, the peers have most likely not started yet. Should this member have lost its data, a peer
     // that has met it before rejects it later.
@@ -55,6 +54,18 @@ pub async fn new_identity(
         has_log: false,
         incarnation: new_incarnation(),
     })
+}
+
+/// Returns whether another initial member already runs the cluster that this configuration would bootstrap.
+pub(super) async fn peers_run_cluster(config: &Config, tls: &Tls) -> bool {
+    let known = fetch_cluster(&other_peer_urls(config), tls).await;
+    known.is_ok_and(|known| known.id == config.member.cluster_id)
+}
+
+/// Returns the peer URLs of the other members in `--initial-cluster`.
+fn other_peer_urls(config: &Config) -> Vec<String> {
+    let others = config.member.initial.iter().filter(|member| member.id != config.member.id);
+    others.flat_map(|member| member.peer_urls.clone()).collect()
 }
 
 /// Fetches the member list of the cluster to join. Retries, so that one late response from a busy host does not fail

@@ -1,50 +1,90 @@
-//! Logs that a new, empty cluster is being bootstrapped, and warns if there is existing data nearby. A wrong path or a
-//! missing volume looks like a first startup, and the empty cluster passes every health check.
+//! Guards the bootstrap of a new, empty cluster. A wrong path or a missing volume looks like a first startup, and the
+//! empty cluster would pass every health check. Startup is therefore refused if the settings say that data exists, and
+//! logs a warning if there is other data nearby.
 
 use std::path::{PathBuf, absolute};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use super::{Error, bootstrap};
 use crate::backup::Archive;
+use crate::cluster::start::Wait;
 use crate::config::{BackupConfig, BackupLocation, Config};
+use crate::net::Tls;
 use crate::storage::datadir::{self, DataDirPaths, MemberIdentity};
 
-/// How long startup waits for the searches for existing data. A slower search logs its result later.
-const MAX_WAIT: Duration = Duration::from_millis(500);
+/// How long startup waits for the search for nearby data. A slower search logs its result later.
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a first startup waits for the backup to be listed.
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Refuses to bootstrap an empty cluster with `--take-over`, or beside a backup that has data. With
+/// `--initial-cluster-state=auto`, the startup decision waits in both cases instead.
+///
+/// An initial member that starts late finds the backup that its peers have begun. It may start if they run its cluster,
+/// because it then receives their data.
+///
+/// # Errors
+/// `Stage` for the refusal. `DataDir` if the directory itself shows what is wrong.
+pub(super) async fn check_no_data_expected(config: &Config, tls: &Tls) -> Result<(), Error> {
+    let refusal = match &config.member.features.backup {
+        _ if config.take_over => Wait::NothingToTakeOver,
+        Some(backup) if has_data(backup).await => Wait::BackupHasData(backup.location.to_string()),
+        _ => return Ok(()),
+    };
+    datadir::check_first_start(config)?;
+    if bootstrap::peers_run_cluster(config, tls).await {
+        return Ok(());
+    }
+    Err(Error::startup_refused(format!("{} holds no member, and {refusal}", data_dir(config).display())))
+}
 
 /// Logs that a new cluster is being bootstrapped, and searches for existing data that the operator may have meant to
-/// use. Call this after creating the data directory, and before this member writes to its backup.
+/// use. Call this after creating the data directory.
 pub(super) async fn log_bootstrap(config: &Config, identity: MemberIdentity) {
-    let data_dir = absolute(&config.data_dir).unwrap_or_else(|_no_working_directory| config.data_dir.clone());
+    let data_dir = data_dir(config);
     tracing::info!(data_dir = %data_dir.display(), "beginning a new, empty cluster");
     let paths = DataDirPaths::of(&data_dir, config.wal_dir.as_deref());
-    let backup = config.member.features.backup.clone();
-    let backup_dir = backup.as_ref().and_then(|backup| match &backup.location {
+    let backup_dir = config.member.features.backup.as_ref().and_then(|backup| match &backup.location {
         BackupLocation::Directory(dir) => Some(dir.clone()),
         BackupLocation::S3 { .. } => None,
     });
-    let searches = [
-        in_background(move || warn_about_files(&paths, &identity, backup_dir)),
-        in_background(move || backup.iter().for_each(warn_about_backup)),
-    ];
-    if tokio::time::timeout(MAX_WAIT, futures_util::future::join_all(searches)).await.is_err() {
-        tracing::debug!("still searching for nearby data; startup continues");
+    let search = move || warn_about_files(&paths, &identity, backup_dir);
+    if let Err(error) = in_background(SEARCH_TIMEOUT, search).await {
+        tracing::debug!(error, "startup continues without the search for nearby data");
     }
 }
 
-/// Runs `search` on a detached thread, which the server never joins. The receiver completes when the search has
-/// finished or could not start.
-fn in_background(search: impl FnOnce() + Send + 'static) -> oneshot::Receiver<()> {
-    let (running, finished) = oneshot::channel();
-    let spawned = std::thread::Builder::new().name("nearby".to_owned()).spawn(move || {
-        search();
-        drop(running);
-    });
-    if let Err(error) = spawned {
-        tracing::debug!(%error, "cannot search for nearby data");
-    }
-    finished
+fn data_dir(config: &Config) -> PathBuf {
+    absolute(&config.data_dir).unwrap_or_else(|_no_working_directory| config.data_dir.clone())
+}
+
+/// Returns whether the backup is known to have data. An outage of the target must not keep a server from starting, so a
+/// backup that cannot be listed only causes a warning.
+async fn has_data(backup: &BackupConfig) -> bool {
+    let BackupConfig { location, variables, .. } = backup.clone();
+    let list = move || {
+        let timelines = Archive::open(&location, None, &variables).and_then(|archive| archive.timelines());
+        timelines.map(|timelines| !timelines.is_empty()).map_err(|error| error.to_string())
+    };
+    in_background(BACKUP_TIMEOUT, list).await.and_then(|listed| listed).unwrap_or_else(|error| {
+        tracing::warn!(error, "cannot check whether the backup has data that this empty member lacks");
+        false
+    })
+}
+
+/// Runs `work` on a detached thread, and waits at most `timeout` for its result. The server never joins that thread, so
+/// a hanging file system cannot delay its exit.
+async fn in_background<T: Send + 'static>(
+    timeout: Duration,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, String> {
+    let (sender, result) = oneshot::channel();
+    let thread = std::thread::Builder::new().name("nearby".to_owned());
+    thread.spawn(move || drop(sender.send(work()))).map_err(|error| error.to_string())?;
+    let received = tokio::time::timeout(timeout, result).await.map_err(|elapsed| elapsed.to_string())?;
+    received.map_err(|error| error.to_string())
 }
 
 fn warn_about_files(paths: &DataDirPaths, identity: &MemberIdentity, backup_dir: Option<PathBuf>) {
@@ -57,22 +97,5 @@ fn warn_about_files(paths: &DataDirPaths, identity: &MemberIdentity, backup_dir:
                     --data-dir or the volume, or restore the data",
             "bootstrapping a new, empty cluster, although there is data nearby"
         );
-    }
-}
-
-/// Warns if the configured backup already has data. An inaccessible backup target causes no warning here, because the
-/// backup writer reports it.
-fn warn_about_backup(BackupConfig { location, variables, .. }: &BackupConfig) {
-    match Archive::open(location, None, variables).and_then(|archive| archive.timelines()) {
-        Ok(timelines) if timelines.is_empty() => {}
-        Ok(timelines) => tracing::warn!(
-            backup = %location,
-            timelines = timelines.len(),
-            hint = "unless another member of this new cluster has just started that backup, stop the \
-                 server before clients write. Then correct --data-dir or the volume, or run decklog \
-                 restore",
-            "bootstrapping a new, empty cluster, although its backup already has data"
-        ),
-        Err(error) => tracing::debug!(%error, "cannot check the backup for existing data"),
     }
 }

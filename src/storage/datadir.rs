@@ -331,10 +331,14 @@ pub(crate) fn complete_for(root: &Path, identity: &MemberIdentity, release: u32)
 /// Runs the checks for a first startup, and creates the empty directories. Callers use this to fail early, before a
 /// step that cannot be undone.
 pub(crate) fn prepare_first_start(config: &Config) -> Result<(), Error> {
-    let paths = DataDirPaths::of(&config.data_dir, config.wal_dir.as_deref());
-    RestoreMark::check(&paths.root)?;
-    paths.check()?;
-    paths.create_with_wal()
+    check_first_start(config)?;
+    DataDirPaths::of(&config.data_dir, config.wal_dir.as_deref()).create_with_wal()
+}
+
+/// Checks that a new member can be created in the data directory. Changes nothing.
+pub(crate) fn check_first_start(config: &Config) -> Result<(), Error> {
+    RestoreMark::check(&config.data_dir)?;
+    DataDirPaths::of(&config.data_dir, config.wal_dir.as_deref()).check()
 }
 
 /// Returns whether a directory already belongs to a Decklog or etcd member. Changes nothing.

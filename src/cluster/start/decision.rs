@@ -18,6 +18,7 @@ mod placement;
 mod split_brain;
 mod survivor;
 mod verdict;
+mod without_auto;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -306,11 +307,11 @@ impl Decider {
         });
         self.found_damage = round.damage.cloned();
         // Without `--initial-cluster-state=auto`, the operator vouches for the data, so recorded damage is forgotten.
-        // The exception is a WAL that is known to be outdated, which only `--force-new-cluster` overrides.
-        let is_waived = |damage: &Damage| {
-            damage.part != DamagedPart::Wal || damage.may_be_transient || self.flags.force_new_cluster
-        };
+        // The exception is a WAL that is known to be outdated, which only a forced recovery overrides.
+        let is_waived = |damage: &Damage| damage.part != DamagedPart::Wal || damage.may_be_transient;
         self.persisted.member.damage.take_if(|damage| self.flags.fixed_state.is_some() && is_waived(damage));
+        let is_starting = self.local.as_ref().is_some_and(|local| local.state != DataState::Running);
+        self.persisted.member.peers_before_force.take_if(|_| is_starting && !self.flags.force_new_cluster);
         let is_copy =
             !self.persisted.chosen_for_urls.is_empty() && self.persisted.chosen_for_urls != self.flags.urls;
         if self.member().is_none() && self.flags.fixed_state.is_none() {
@@ -436,13 +437,7 @@ fn decide_locally(facts: &Facts<'_>, local: Option<&LocalMember>) -> Option<Verd
             NextStep::Refuse(flags.standby_bootstrap_error()?)
         }
         (Directory::Empty | Directory::Restoring, Some(fixed_state)) => NextStep::InitFromFlags(fixed_state),
-        (_, Some(_)) if flags.force_new_cluster => {
-            NextStep::Recover(ForcedRecovery { id: facts.round.random, ..ForcedRecovery::default() })
-        }
-        (_, Some(_)) => match &record.damage {
-            Some(damage) => NextStep::Refuse(Wait::OutdatedWal(damage.cause.clone())),
-            None => return Some(NextStep::Serve.after([Change::FencedBy(None)])),
-        },
+        (_, Some(_)) => return Some(without_auto::start(facts)),
         _ if flags.force_new_cluster && !lacks_wal => NextStep::Refuse(Wait::ForceWithWal),
         (Directory::Restoring, None) if facts.persisted.has_started_restore() => NextStep::DiscardRestore,
         _ if local.is_none() => NextStep::Refuse(Wait::UrlMismatch(flags.url_mismatch.clone()?)),

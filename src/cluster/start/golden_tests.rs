@@ -139,6 +139,7 @@ fn persisted_state() {
             needed_entry: 16,
         }),
         requested_removal: true,
+        peers_before_force: Some([18].into()),
     };
     let state = PersistedState {
         chosen_id: 1,
@@ -155,7 +156,7 @@ fn persisted_state() {
             "resumed":[8],"quiet_backup":{"segments":9,"since":10,"process":11,"has_other_writer":true},
             "offer":{"entry":[12,13],"since":14,"withdrawals":15},"spent_code":"c","was_refused":true,
             "unfinished":"Force","damage":{"part":"Log","cause":"d","may_have_passed":true,"needed_entry":16},
-            "has_resigned":true},
+            "has_resigned":true,"peers_before_force":[18]},
         "repairs":[17]}"#;
     assert_round_trip(&state, &expand(expected));
 }

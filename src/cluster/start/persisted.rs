@@ -75,6 +75,10 @@ pub(crate) struct MemberRecord {
     /// This member has requested its own removal, because its WAL is damaged.
     #[serde(rename = "has_resigned")]
     pub requested_removal: bool,
+    /// Set while `--force-new-cluster` has stayed in the flags since it acted or was refused, outside auto mode. Holds
+    /// the IDs of the peers that had run when it acted, and no ID after a refusal.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peers_before_force: Option<BTreeSet<u64>>,
 }
 
 /// Describes a part of a member's data that is damaged, unreadable or outdated.
@@ -253,6 +257,13 @@ impl MemberRecord {
         self.was_force_refused = false;
         self.fenced_by = None;
         revision
+    }
+
+    /// Returns whether `--force-new-cluster` is left over from an earlier startup, and other members have run since. The
+    /// flag must then not act: those members would keep their majority, and both sides would accept writes. They need
+    /// not respond for this check, because they may be restarting too.
+    pub fn has_leftover_force(&self, view: &ClusterView) -> bool {
+        self.peers_before_force.as_ref().is_some_and(|before| !view.peers_that_ran().is_subset(before))
     }
 
     /// Returns the state of the `--continue-alone` code for a log that ends at the term and index `entry`.

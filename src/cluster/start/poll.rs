@@ -93,10 +93,11 @@ pub(crate) async fn poll_peers(request: &PollRequest, service: Option<&Url>, tls
     }
 }
 
-/// Returns the URL of a voter in `local` that may have a leader. If a majority of the voters responds, returns one of
-/// them even during an election.
+/// Returns the URL of another voter in `local` that may have a leader. If the responding voters are a majority, returns
+/// one of them even during an election.
 pub(crate) async fn serving_voter(local: &ClusterView, tls: &Tls) -> Option<String> {
-    let urls = local.voters().flat_map(|voter| voter.urls.clone()).collect();
+    let others = local.voters().filter(|voter| voter.id != local.member_id);
+    let urls = others.flat_map(|voter| voter.urls.clone()).collect();
     let request = PollRequest { urls, polls_service: false, timeout: PollTimeout::Full, callback_url: None };
     let mut responses = poll_peers(&request, None, tls).await;
     responses.retain(|response| response.running_view().is_some_and(|view| view.cluster == local.cluster));

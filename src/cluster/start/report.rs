@@ -322,6 +322,12 @@ impl ClusterView {
         self.members.len() == 1 && self.started_peers.is_empty()
     }
 
+    /// Returns the IDs of the other members that may have run, because they have made contact or have a name.
+    pub fn peers_that_ran(&self) -> BTreeSet<u64> {
+        let named = self.members.iter().filter(|member| !member.name.is_empty()).map(|member| member.id);
+        named.chain(self.started_peers.iter().copied()).filter(|id| *id != self.member_id).collect()
+    }
+
     pub fn has_data(&self) -> bool {
         self.last_entry != (0, 0) && self.member(self.member_id).is_some()
     }

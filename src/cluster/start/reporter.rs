@@ -62,11 +62,13 @@ impl Reporter {
         }
     }
 
-    /// Returns why this member is not ready. Returns `None` for a serving voter or standby (permanent learner), and
-    /// always without `--initial-cluster-state=auto`.
+    /// Returns why this member is not ready. Returns `None` for a serving voter or standby (permanent learner).
+    /// Without `--initial-cluster-state=auto`, returns only a reason that the startup decision has given.
     pub fn why_not_ready(&self) -> Option<String> {
-        let reason = self.status.is_auto().then(|| self.status.reason())?;
-        reason.or_else(|| match self.members.get(self.identity.member) {
+        if !self.status.is_auto() {
+            return self.status.reason().filter(|_| self.status.is_waiting());
+        }
+        self.status.reason().or_else(|| match self.members.get(self.identity.member) {
             Some(own) if own.is_learner && !own.is_standby() => {
                 let text = "this member is a learner, and will be promoted once it is in sync, unless \
                     --promote-when-ready=false";

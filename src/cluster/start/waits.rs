@@ -11,6 +11,7 @@ const LAST_RESORT: &str = "If no member has intact data, see docs/disasters.md";
 const WRONG_VOLUME: &str = "docs/lost-member.md#wrong-volume-or-address";
 const HOLDS: &str = "the data directory holds the member";
 const NO_MAJORITY: &str = "the cluster has no majority";
+const FORCE_AGAIN: &str = "start this member once without the flag, which needs no quorum, and then with it";
 const NO_PROMOTION: &str = "etcdctl member promote cannot work without a quorum";
 pub(super) const CONTINUED_ALONE: &str = "was recovered without it using --continue-alone";
 pub(super) const SERVED_OTHER_DATA: &str = "was serving different data in its place";
@@ -93,6 +94,19 @@ pub(crate) enum Wait {
     ForceRefused,
     #[error("--force-new-cluster is deferred. Wait until {0} has opened its data. If it cannot, stop {0}")]
     ForceDeferred(String),
+    #[error(
+        "--force-new-cluster is refused, because the cluster still has a quorum, and both sides would accept writes: \
+        the voter at {0} is responding. Remove the flag. To keep only this member's data, stop all other members, \
+        and {FORCE_AGAIN}"
+    )]
+    ForceBesideQuorum(String),
+    #[error(
+        "--force-new-cluster is ignored, because it is left over from an earlier start, and other members have run \
+        since. Remove the flag. Only if they are permanently lost, make sure that they stay down, and {FORCE_AGAIN}"
+    )]
+    LeftoverForce,
+    #[error("the WAL is missing; see docs/lost-member.md#lost-wal. {}", Wait::LeftoverForce)]
+    LeftoverForceWithoutWal,
 
     // A data directory or a process on the wrong host
     #[error(
@@ -184,6 +198,18 @@ pub(crate) enum Wait {
         expectData, takeOver and restore.code, and delete the pods)"
     )]
     ExpectsData,
+    #[error(
+        "--take-over has found no data of etcd, and no other member runs its cluster. Mount the volume, or set \
+        --data-dir to the directory that contains etcd's member/ directory. To start empty, remove --take-over (or \
+        ETCD_TAKE_OVER)"
+    )]
+    NothingToTakeOver,
+    #[error(
+        "no other member runs its cluster, but the backup in {0} has data. Mount the volume, correct --data-dir, \
+        or start the other members. If all data is lost, run decklog restore (docs/restore.md#without-auto). To \
+        start empty, use a different --backup-to"
+    )]
+    BackupHasData(String),
     #[error(
         "a restore into this data directory was interrupted, and now there is nothing to restore. Start all \
         initial members with the flags and backup used for that restore. To start empty instead, {HOW_TO_WIPE}"

@@ -3,7 +3,7 @@
 //! `backup/choice`. This module reads the backup for them, formats their messages, and performs the restore.
 
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, absolute};
 use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
@@ -13,6 +13,7 @@ use crate::backup::{
     describe_point, format_interval, format_time, records,
 };
 use crate::base::hex::hex;
+use crate::base::system::is_mount_point;
 use crate::cluster::start::{BackupContent, BackupEnd, unix_millis};
 use crate::config::{BackupLocation, Config, RestoreSource};
 use crate::server;
@@ -179,6 +180,12 @@ fn choose_initial_data(config: &Config) -> Result<Option<InitialData>, String> {
     let Some(mut own) = own else { return Ok(None) };
     match own.choose(configured_id, code).map_err(unusable)? {
         RestoreChoice::Nothing if flags.restores_latest => {
+            if config.member.features.backup.as_ref().is_some_and(|it| may_be_unmounted(&it.location)) {
+                return Err(format!(
+                    "--restore-from-backup is set, and the backup directory {location} does not exist. Mount its \
+                     volume, or correct --backup-to. To start empty, create that directory"
+                ));
+            }
             tracing::warn!(backup = location, "the backup is empty, so there is nothing to restore");
             Ok(None)
         }
@@ -200,6 +207,15 @@ fn choose_initial_data(config: &Config) -> Result<Option<InitialData>, String> {
             own.offer(&candidates, |it| format!("--accept-restore={}", it.code))
         )),
     }
+}
+
+/// Returns whether a backup directory is missing, perhaps because its volume is. Directly below a mount point, the
+/// volume is evidently there, and no backup has been written yet. The root directory is always mounted, so it proves
+/// nothing.
+fn may_be_unmounted(location: &BackupLocation) -> bool {
+    let BackupLocation::Directory(directory) = location else { return false };
+    let is_volume = |parent: &Path| parent.parent().is_some() && is_mount_point(parent);
+    !directory.exists() && !absolute(directory).is_ok_and(|path| path.parent().is_some_and(is_volume))
 }
 
 /// Returns the data in `--restore-from`, and its description. The restored revision is also raised above all revisions

@@ -1,10 +1,13 @@
 //! Executes the startup steps that make this process a member of a cluster: bootstrap, join and forced recovery.
 
+use std::collections::BTreeSet;
+
 use super::directory::inspected_view;
 use super::{MIN_PAUSE, Opening, Startup};
 use crate::base::ids::{ClusterId, MemberId, Revision};
 use crate::cluster::start::{
-    self, BootstrapPlan, ClusterView, ForcedRecovery, JoinRequest, ListedMember, MemberReport, unix_millis,
+    self, BootstrapPlan, ClusterView, ForcedRecovery, JoinRequest, ListedMember, MemberReport, Wait,
+    stored_view, unix_millis,
 };
 use crate::config::InitialMember;
 use crate::server::Error;
@@ -83,6 +86,7 @@ impl Startup {
             self.check_learner_recovery(&view, &wal, &store).await?;
         }
         if recovery.revision == 0 {
+            self.admit_force(&view, &wal).await?;
             wal.force_new_cluster(&store)?;
             if view.members.len() > 1 {
                 self.decider.persisted.member.start_recovery(recovery, &view, unix_millis());
@@ -102,6 +106,22 @@ impl Startup {
         self.finish_recovery().await?;
         let store = wal.open_store_when_unlocked().await?;
         Ok((wal, store))
+    }
+
+    /// Refuses `--force-new-cluster` while the other members have a quorum, because they would keep serving beside this
+    /// one. Records the outcome, so that a flag that stays set cannot act later, when they merely fail to respond.
+    async fn admit_force(&mut self, view: &ClusterView, wal: &OpenedLog) -> Result<(), Error> {
+        let serving = start::serving_voter(view, &self.tls).await;
+        let record = &mut self.decider.persisted.member;
+        if let Some(url) = serving {
+            record.peers_before_force = Some(BTreeSet::new());
+            self.save_state().await?;
+            return Err(Error::startup_refused(Wait::ForceBesideQuorum(url).to_string()));
+        }
+        // The next startup compares this record with the metadata files, so it must come from them too.
+        let stored = stored_view(wal.data_dir.identity(), wal.data_dir.known());
+        (record.peers_before_force, record.damage) = (Some(stored.peers_that_ran()), None);
+        self.save_state().await
     }
 
     async fn finish_recovery(&mut self) -> Result<(), Error> {

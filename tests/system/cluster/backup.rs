@@ -102,6 +102,13 @@ impl Backup {
         server
     }
 
+    /// Starts a single-member cluster that is unrelated to the data in this backup, and waits for its first full backup.
+    pub async fn serve_unrelated(&self) -> Server {
+        let mut server = Server::launch(bootstrapped_without_backup(self.launch(&[])).await).await;
+        assert!(server.wait_for_log("wrote a full backup").await, "{}", server.launch.log());
+        server
+    }
+
     /// Runs `decklog`, replacing each argument `URL` with the backup's URL.
     pub async fn run(&self, args: &[&str]) -> CommandResult {
         self.run_binary(decklog_program(), args).await
@@ -213,6 +220,14 @@ impl State {
             .map(|pair| format!("{}={}", pair.key.escape_ascii(), pair.value.escape_ascii()))
             .collect()
     }
+}
+
+/// Bootstraps the member without its `--backup-to`, and stops it. An empty member refuses a backup that has data.
+async fn bootstrapped_without_backup(launch: Launch) -> Launch {
+    let mut without = launch.clone();
+    without.more_flags.retain(|flag| !flag.starts_with("--backup-to="));
+    Server::launch(without).await.stop().await;
+    launch
 }
 
 pub async fn pairs_at(channel: &Channel, revision: i64) -> Result<Vec<KeyValue>, Status> {

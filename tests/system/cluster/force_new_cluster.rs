@@ -10,13 +10,15 @@ use rand::{Rng, SeedableRng};
 
 use crate::cluster::lost_store::put_several;
 use crate::cluster::members::{Acknowledged, Cluster, Options};
-use crate::cluster::membership::{add_member, check_write_and_read, list_members};
+use crate::cluster::membership::{add_despite_elections, add_member, check_write_and_read, list_members};
+use crate::support::http_client;
 use crate::support::peers::peer_or_skip;
 use crate::support::seeds::seed;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::wait_for;
 
 const FORCE_NEW_CLUSTER: &str = "--force-new-cluster";
+const IGNORED: &str = "--force-new-cluster is ignored";
 /// With this flag, the store is written only at a clean shutdown. Until then, it still lists the members that
 /// `--force-new-cluster` has removed.
 const SLOW_STORE: &str = "--backend-batch-interval=1h";
@@ -70,8 +72,12 @@ async fn one_of_three_voters_continues_alone() {
 #[tokio::test]
 async fn a_majority_survives_forced_recovery_of_one_member() {
     let mut cluster = Cluster::start_with(3, Options::without_reconfig_check(0)).await;
-    cluster.kill(0);
+    (0..3).for_each(|member| cluster.kill(member));
+    // The flag acts only while the other members do not respond. They regain their quorum before they meet member 0.
     cluster.add_flags(0, &[FORCE_NEW_CLUSTER]);
+    cluster.launch(0).await;
+    cluster.stop(0).await;
+    cluster.launch_members(&[1, 2]).await;
     cluster.launch(0).await;
     for member in [1, 2] {
         cluster.wait_for_log(member, "has removed this one, but the majority has not").await;
@@ -87,6 +93,75 @@ async fn a_majority_survives_forced_recovery_of_one_member() {
     cluster.add_flags(0, &["--rejoin"]);
     cluster.launch(0).await;
     assert_eq!(list_members(&cluster, 1).await.len(), 3);
+}
+
+/// A supervisor restarts the refused member with the same flags, perhaps just when the others are restarting.
+#[tokio::test]
+async fn the_flag_is_refused_beside_a_quorum_and_does_not_act_later() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.kill(0);
+    cluster.add_flags(0, &[FORCE_NEW_CLUSTER]);
+    check_write_and_read(&cluster, 1, 2).await;
+    let log = cluster.start_until_failure(0).await;
+    assert!(log.contains("--force-new-cluster is refused, because the cluster still has a quorum"), "{log}");
+    (1..3).for_each(|member| cluster.kill(member));
+    cluster.launch_all().await;
+    assert!(cluster.log(0).contains(IGNORED), "{}", cluster.log(0));
+    assert_eq!(list_members(&cluster, 0).await.len(), 3);
+    check_write_and_read(&cluster, 0, 1).await;
+}
+
+/// Returns a cluster that has grown to three voters since its first member was forced. That member still has the flag.
+async fn grown_after_force() -> Cluster {
+    let mut cluster = Cluster::start_with(1, Options::without_reconfig_check(0)).await;
+    cluster.stop(0).await;
+    cluster.add_flags(0, &[FORCE_NEW_CLUSTER]);
+    cluster.launch(0).await;
+    for _ in 0..2 {
+        let (member, url) = cluster.prepare_member().await;
+        add_despite_elections(&cluster, 0, &url, false).await.expect("the member is added");
+        cluster.launch(member).await;
+    }
+    cluster.put_at(0, "key", "value").await;
+    cluster
+}
+
+#[tokio::test]
+async fn a_forgotten_flag_does_not_fork_the_data() {
+    let mut cluster = grown_after_force().await;
+    for restarted in [&[0][..], &[0, 1, 2], &[0, 1, 2]] {
+        restarted.iter().for_each(|member| cluster.kill(*member));
+        cluster.launch_members(restarted).await;
+        assert!(cluster.log(0).contains(IGNORED), "{}", cluster.log(0));
+        assert_eq!(list_members(&cluster, 0).await.len(), 3);
+        check_write_and_read(&cluster, 0, 1).await;
+    }
+}
+
+#[tokio::test]
+async fn a_second_quorum_loss_needs_one_start_without_the_flag() {
+    const REMEDY: &str = "once without the flag, which needs no quorum, and then with it";
+    let mut cluster = grown_after_force().await;
+    (0..3).for_each(|member| cluster.kill(member));
+    let (port, process) = (cluster.launch_of_stopped(0).client_port, cluster.spawn(0));
+    cluster.wait_for_log(0, r#""reason":"--force-new-cluster is ignored"#).await;
+    let response = http_client::get(port, "/readyz");
+    assert!(response.status == 503 && response.body.contains(REMEDY), "{}", response.body);
+    drop(process);
+    cluster.remove_flags(0, 1);
+    cluster.start_and_kill(0, &["opened the WAL"], Duration::ZERO).await;
+    cluster.add_flags(0, &[FORCE_NEW_CLUSTER]);
+    cluster.launch(0).await;
+    assert_eq!((list_members(&cluster, 0).await.len(), cluster.count_at(0, "key").await), (1, 1));
+}
+
+#[tokio::test]
+async fn a_forgotten_flag_does_not_excuse_a_lost_wal() {
+    let mut cluster = grown_after_force().await;
+    cluster.stop(0).await;
+    std::fs::remove_dir_all(cluster.data_dir(0).join("member/wal")).expect("the WAL is removed");
+    let log = cluster.start_until_failure(0).await;
+    assert!(log.contains("the WAL is missing") && log.contains(IGNORED), "{log}");
 }
 
 #[tokio::test]

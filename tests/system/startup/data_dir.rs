@@ -1,5 +1,6 @@
 //! Tests the data directory's name, mode, lock and format, and that foreign contents are left untouched.
 
+mod expected_data;
 mod layout;
 mod location;
 mod permissions;

@@ -35,6 +35,7 @@ pub(super) fn without_cluster(facts: &Facts<'_>) -> Verdict {
         _ if awaits_contact => return NextStep::Repeat.into(),
         None => return NextStep::ReadBackup.into(),
         Some(BackupContent::Empty) if facts.flags.expects_data => Wait::ExpectsData,
+        Some(BackupContent::Empty) if facts.flags.takes_over => Wait::NothingToTakeOver,
         Some(BackupContent::Empty) if facts.persisted.has_started_restore() => Wait::InterruptedRestore,
         Some(BackupContent::Empty) => return agree_on_plan(facts, None),
         Some(BackupContent::Restorable(restore_point)) => {

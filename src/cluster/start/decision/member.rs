@@ -4,7 +4,7 @@
 use super::facts::MemberFacts;
 use super::joining::lacks_space;
 use super::verdict::{Change, Verdict};
-use super::{NextStep, damage, placement, split_brain, survivor};
+use super::{NextStep, damage, placement, split_brain, survivor, without_auto};
 use crate::cluster::start::inputs::DataState;
 use crate::cluster::start::report::{ClusterView, ListedMember, ReportedMember, UnopenedReason};
 
@@ -15,7 +15,7 @@ type Rule = fn(&MemberFacts<'_>) -> Verdict;
 const RULES: &[Rule] = &[
     choose_urls_to_poll,
     split_brain::report,
-    serve_without_auto,
+    without_auto::keep_serving,
     learn_from_peers,
     survivor::recover_without_wal,
     leave_if_removed,
@@ -80,12 +80,6 @@ fn choose_urls_to_poll(facts: &MemberFacts<'_>) -> Verdict {
     let urls = facts.volatile.callers.iter().filter(is_pending).chain(conflict_urls);
     let urls = urls.chain(members.into_iter().flat_map(|member| &member.urls));
     Verdict::pass().with([Change::Callers(urls.cloned().collect())])
-}
-
-/// Skips all later startup rules without `--initial-cluster-state=auto`. The member then still reports a split brain,
-/// but no peer's response changes what it does.
-fn serve_without_auto(facts: &MemberFacts<'_>) -> Verdict {
-    facts.flags.fixed_state.map_or_else(Verdict::pass, |_| NextStep::Serve.into())
 }
 
 fn learn_from_peers(facts: &MemberFacts<'_>) -> Verdict {

@@ -12,7 +12,7 @@ use crate::cluster::start::persisted::MemberRecord;
 use crate::cluster::start::report::{DirContents, Leadership};
 use crate::cluster::start::{
     BackupContent, ClusterView, DataState, Decider, Directory, DiskSpace, JoinRequest, ListedMember,
-    LocalMember, MemberReport, NextStep, PeerResponse, PersistedState, RoundInput, StartFlags,
+    LocalMember, MemberReport, NextStep, PeerResponse, PersistedState, RoundInput, StartFlags, Wait,
 };
 
 pub(super) fn initial_member(host: usize) -> ListedMember {
@@ -103,6 +103,13 @@ fn bootstrap_waits_if_flags_or_backups_differ() {
 }
 
 #[test]
+fn take_over_allows_a_restore_but_no_empty_cluster() {
+    let step = |backup| settle(vec![(empty(1, StartFlags { takes_over: true, ..settings(0, 1) }), backup)]);
+    assert_eq!(step(BackupContent::Empty), NextStep::Wait(Wait::NothingToTakeOver));
+    assert!(matches!(step(BackupContent::Restorable("1".to_owned())), NextStep::Bootstrap(_)));
+}
+
+#[test]
 fn single_member_bootstraps_behind_one_service_wait() {
     let lone = |host: usize| {
         let (initial_members, service) = (vec![initial_member(host)], Some(SERVICE.to_owned()));
@@ -185,7 +192,13 @@ fn a_directory_replaced_during_bootstrap_defers_to_a_newer_log() {
     };
     let by_auto = Lineage { token: Some("production".to_owned()), ..Lineage::default() };
     assert_waits(&advice([Some(&by_auto); 2], true), "--continue-alone=m-2:");
-    assert_waits(&advice([Some(&by_auto); 2], true), "m-2 has the newest data");
+    let NextStep::Wait(Wait::NoMajority { missing, .. }) = advice([Some(&by_auto); 2], true) else {
+        panic!("the member does not report the loss of its quorum")
+    };
+    assert!(
+        missing.contains("m-0") && !missing.contains("m-2"),
+        "the survivor must not stay down: {missing}"
+    );
     // A member that joined with `existing` has no lineage.
     assert_waits(&advice([Some(&by_auto), None], true), "--continue-alone=m-2:");
     assert_waits(&advice([None, Some(&by_auto)], true), "--continue-alone=m-2:");

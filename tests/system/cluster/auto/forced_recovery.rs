@@ -181,7 +181,10 @@ async fn a_majority_keeps_serving_beside_a_forced_member_across_restarts() {
     hosts.launches[2]
         .more_flags
         .extend(["--initial-cluster-state=new", "--force-new-cluster"].map(String::from));
+    // The flag is refused while the other members respond.
+    hosts.kill(&[0, 1]);
     hosts.start_until_ready(&[2]).await;
+    hosts.start_until_ready(&[0, 1]).await;
     hosts.until_conflict_reported(&[0, 1]).await;
     hosts.kill(&[0, 1]);
     hosts.start_until_ready(&[0, 1]).await;

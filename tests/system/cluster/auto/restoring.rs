@@ -55,6 +55,7 @@ async fn the_newest_point_is_restored_only_on_request() {
 async fn an_unusable_backup_never_leads_to_an_empty_cluster() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let (backup, moved) = (dir.path().join("backup"), dir.path().join("moved"));
+    fs::create_dir(&backup).expect("the folder is created");
     let mut hosts =
         Hosts::new(1, 1, &["--restore-from-backup", &format!("--backup-to={}", backup.display())]);
     hosts.start_until_ready(&[0]).await;

@@ -12,6 +12,13 @@ use crate::support::server::{Launch, Server, decklog_program};
 const AUTO: &str = "--initial-cluster-state=auto";
 const RESTORING: [&str; 2] = [AUTO, "--restore-from-backup"];
 
+/// Creates the backup's directory, because `--restore-from-backup` waits for one that is missing.
+fn empty_backup() -> Backup {
+    let backup = Backup::in_dir();
+    fs::create_dir(&backup.url).expect("the directory is created");
+    backup
+}
+
 fn with_flag(mut launch: Launch, flag: &str) -> Launch {
     launch.more_flags.push(flag.to_owned());
     launch
@@ -46,7 +53,7 @@ fn suggested_flag<'a>(log: &'a str, data: &str) -> &'a str {
 
 #[tokio::test]
 async fn a_drill_on_the_same_target_needs_a_choice() {
-    let backup = Backup::in_dir();
+    let backup = empty_backup();
     let production = backup.serve(&RESTORING).await;
     backup.wait_until_saved(1, put(&production, "k", "1").await).await;
     let drill = backup.serve(&RESTORING).await;
@@ -72,11 +79,12 @@ async fn a_drill_on_the_same_target_needs_a_choice() {
 #[tokio::test]
 async fn a_later_unrelated_cluster_does_not_replace_production() {
     let check = async |flags: &[&str], reason: &str| {
-        let backup = Backup::in_dir();
+        let backup = empty_backup();
         let production = backup.serve(&RESTORING).await;
         put(&production, "k", "production").await;
         let launch = stop_and_wipe(production).await;
-        let unrelated = backup.serve(flags).await;
+        let unrelated =
+            if flags.is_empty() { backup.serve_unrelated().await } else { backup.serve(flags).await };
         put(&unrelated, "k", "stranger").await;
         unrelated.stop().await;
         let log = assert_waits(&launch, reason).await;
@@ -118,7 +126,7 @@ async fn a_damaged_end_is_accepted_once() {
 
 #[tokio::test]
 async fn a_code_never_covers_later_writes() {
-    let backup = Backup::in_dir();
+    let backup = empty_backup();
     let server = backup.serve(&RESTORING).await;
     put(&server, "k", "good").await;
     backup.wait_until_saved(1, put(&server, "k", "mistake").await).await;

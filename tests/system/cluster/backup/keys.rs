@@ -46,7 +46,7 @@ async fn a_lost_key_file_never_disables_encryption() {
     let mut launch = backup.serve(&[]).await.stop().await;
     let text = "encrypted with the key 6930a35726d81108, which this member lacks";
     // A different cluster without the key must not write either, because it may have been restored from this backup.
-    let mut restored = backup.launch(&[]);
+    let mut restored = super::bootstrapped_without_backup(backup.launch(&[])).await;
     restored.variables.clear();
     assert!(Server::launch(restored).await.wait_for_log(text).await);
     assert!(!backup.path("timeline-2").exists());

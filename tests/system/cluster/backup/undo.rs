@@ -205,7 +205,7 @@ async fn a_time_after_a_recovery_needs_no_timeline() {
     }
 
     // A cluster that started empty supersedes no earlier timeline, so a time is ambiguous again.
-    let unrelated = backup.serve(&[]).await;
+    let unrelated = backup.serve_unrelated().await;
     backup.wait_until_saved(4, put(&unrelated, "key", "other").await).await;
     let time = chrono::Utc::now().to_rfc3339();
     backup.wait_until_saved(4, put(&unrelated, "key", "later").await).await;

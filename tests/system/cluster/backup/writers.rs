@@ -1,7 +1,7 @@
 //! Tests with several writers of one backup: followers that write instead of their leader, and separate clusters with
 //! the same IDs.
 
-use super::{Backup, UNSAVED, now, put, state_of};
+use super::{Backup, UNSAVED, bootstrapped_without_backup, now, put, state_of};
 use crate::cluster::faults::replace_member;
 use crate::cluster::members::{Cluster, Options};
 use crate::support::server::{Launch, Server};
@@ -27,8 +27,8 @@ async fn clusters_with_equal_ids_get_separate_timelines() {
 /// Runs two clusters whose IDs, raft indexes, terms and revisions are equal, so that only their values differ. Checks
 /// that each writes a separate timeline.
 pub(super) async fn check_equal_ids(backup: Backup) {
-    let first = backup.serve(&[]).await;
-    let second = Server::launch(with_same_ids(&first.launch)).await;
+    let first = backup.serve_unrelated().await;
+    let second = Server::launch(bootstrapped_without_backup(with_same_ids(&first.launch)).await).await;
     backup.wait_until_saved(1, put(&first, "key", "first").await).await;
     backup.wait_until_saved(2, put(&second, "key", "second").await).await;
     for number in 0..20 {
@@ -56,7 +56,7 @@ async fn a_wiped_cluster_does_not_hide_the_old_one() {
     put(&server, "key", "old").await;
     let launch = server.stop().await;
     let time = now();
-    let mut wiped = Server::launch(with_same_ids(&launch)).await;
+    let mut wiped = Server::launch(bootstrapped_without_backup(with_same_ids(&launch)).await).await;
     assert!(wiped.wait_for_log("wrote a full backup").await);
     backup.restore(&[]).await.fails_with(&["choose one with --timeline"]);
     assert!(wiped.launch.log().contains("next to a backup of different data"));

@@ -13,7 +13,6 @@ use crate::startup::{LIMIT, list_names};
 use crate::support::captured::CapturedProcess;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
-use crate::support::until::until;
 
 const NEW_CLUSTER: &str = "beginning a new, empty cluster";
 const NEARBY: &str = "although there is data nearby";
@@ -183,16 +182,4 @@ async fn a_new_cluster_warns_about_etcd_data_in_the_parent_directory() {
     let found =
         nearby_data_warning(&Launch { program: decklog_program().into(), more_flags, ..etcd_launch }).await;
     assert!(found.contains("/data (an etcd member)"), "{found}");
-}
-
-#[tokio::test]
-async fn a_new_cluster_warns_about_an_existing_backup() {
-    const WARNING: &str = "although its backup already has data";
-    let launch = Launch::new(decklog_program(), &["--backup-to=backup"]);
-    let server = Server::launch(launch.clone()).await;
-    let has_timeline = async || launch.folder.path().join("backup/timeline-1").exists();
-    until("the backup has begun", has_timeline).await;
-    server.stop().await;
-    fs::remove_dir_all(launch.data_dir()).expect("the folder is removed");
-    assert!(Server::launch(launch).await.wait_for_log(WARNING).await);
 }
