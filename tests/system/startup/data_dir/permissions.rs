@@ -25,6 +25,8 @@ fn set_mode(path: &Path, mode: u32) {
 
 fn files_below(dir: &Path) -> Vec<PathBuf> {
     let paths = list_names(dir).into_iter().map(|name| dir.join(name));
+    // The mode of a symbolic link has no effect.
+    let paths = paths.filter(|path| !path.is_symlink());
     paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
 }
 
