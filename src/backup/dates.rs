@@ -1,6 +1,7 @@
 //! Formats backup timestamps, which are microseconds since 1970, for messages.
 
-use chrono::{DateTime, Local};
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 
 use super::RestorePoint;
 
@@ -10,11 +11,11 @@ pub(crate) fn format_interval(earlier: i64, later: i64) -> String {
     humantime::format_duration(std::time::Duration::from_secs(seconds)).to_string()
 }
 
-/// Formats a timestamp in the local time zone. The result can be passed to `decklog restore --time` without loss of
-/// precision.
+/// Formats a timestamp in the local time zone, or in UTC if that zone is unknown. The result includes its offset, and
+/// can be passed to `decklog restore --time` without loss of precision.
 pub(crate) fn format_time(time: i64) -> String {
-    let local = DateTime::from_timestamp_micros(time).map(|time| time.with_timezone(&Local));
-    local.map_or_else(|| time.to_string(), |time| time.format("%Y-%m-%d %H:%M:%S%.6f %:z").to_string())
+    let local = Timestamp::from_microsecond(time).ok().map(|time| time.to_zoned_datetime(TimeZone::system()));
+    local.map_or_else(|| time.to_string(), |time| time.strftime("%Y-%m-%d %H:%M:%S%.6f %:z").to_string())
 }
 
 pub(crate) fn describe_point(point: &RestorePoint) -> String {

@@ -6,7 +6,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use chrono::{DateTime, Datelike};
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::error::{V2Error, V2Fault};
@@ -162,13 +162,10 @@ pub(super) struct TreeNode {
     pub created_index: i64,
 }
 
-/// Formats a time as RFC 3339. As in Go, the fraction has no trailing zeros. Returns `None` if the year does not fit in
-/// four digits.
+/// Formats a time as RFC 3339. As in Go, the fraction has no trailing zeros. Returns `None` for a time before 1970, or
+/// one whose year does not fit in four digits.
 fn rfc_3339(unix_millis: i64) -> Option<String> {
-    let date =
-        DateTime::from_timestamp_millis(unix_millis).filter(|date| (0..=9999).contains(&date.year()))?;
-    let text = date.format("%Y-%m-%dT%H:%M:%S%.3f").to_string();
-    Some(format!("{}Z", text.trim_end_matches('0').trim_end_matches('.')))
+    Timestamp::from_millisecond(unix_millis).ok().filter(|_| unix_millis >= 0).map(|time| time.to_string())
 }
 
 impl TreeNode {

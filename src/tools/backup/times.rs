@@ -1,11 +1,15 @@
 //! Parses and formats the times in command-line arguments and output. Internally, a time is a number of microseconds
 //! since 1970.
 
-use chrono::{
-    DateTime, Days, FixedOffset, Local, MappedLocalTime, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat,
-    TimeDelta, TimeZone,
-};
+use std::path::Path;
+use std::time::Duration;
 
+use jiff::Timestamp;
+use jiff::civil::{Date, DateTime, Time};
+use jiff::fmt::strtime;
+use jiff::tz::{Offset, TimeZone};
+
+use crate::backup::CLOCK_TOLERANCE;
 pub(super) use crate::backup::{describe_point, format_interval, format_time};
 
 const SYNTAX_HINT: &str = "expected 2026-12-25T14:30:00Z, \"2026-12-25 14:30\", 14:30, \"yesterday 14:30\", \"10m \
@@ -24,39 +28,59 @@ const DATE_TIME_FORMATS: [&str; 7] = [
 /// A Unix time between 2001 and 2286 has this many digits. Numbers of other lengths are accepted only with an `@`
 /// prefix.
 const UNIX_TIME_DIGITS: usize = 10;
+const SYSTEM_ZONE: &str = "/etc/localtime";
 
 /// Parses an absolute or relative time into microseconds since 1970. A time without a zone is interpreted in the local
-/// time zone.
+/// time zone. A time in the future is rejected, because no backup can contain it.
 pub(super) fn parse(text: &str) -> Result<i64, String> {
-    let (text, now) = (text.trim(), Local::now());
+    let (text, now) = (text.trim(), Timestamp::now());
     let upper = text.to_ascii_uppercase();
     let time = if upper.ends_with("AGO") {
-        now.checked_sub_signed(duration(text[..text.len() - "AGO".len()].trim())?)
-            .map(|time| time.timestamp_micros())
+        now.checked_sub(duration(text[..text.len() - "AGO".len()].trim())?)
+            .ok()
+            .map(Timestamp::as_microsecond)
     } else if let Some(time) = parse_unix_time(text) {
         Some(time)
     } else {
-        let (rest, zone) = split_zone(&upper);
-        match zone {
-            Some(zone) => parse_in_zone(&rest, &now.with_timezone(&zone))?,
-            None => parse_in_zone(&rest, &now)?,
-        }
+        let (rest, offset) = split_zone(&upper);
+        let zone = offset.map_or_else(local_zone, |offset| Ok(TimeZone::fixed(offset)))?;
+        parse_in_zone(&rest, &zone, now)?
     };
-    time.ok_or_else(|| SYNTAX_HINT.to_owned())
+    match time.ok_or(SYNTAX_HINT)? {
+        time if time > now.as_microsecond() + CLOCK_TOLERANCE => Err(format!(
+            "that time is in the future ({}); a time without a date means today, so use \"yesterday 23:50\" for the \
+             previous day",
+            format_time(time)
+        )),
+        time => Ok(time),
+    }
 }
 
 /// Formats a time as RFC 3339 in UTC, for JSON output. Returns `None` if the time is out of range.
 pub(super) fn format_rfc3339(time: i64) -> Option<String> {
-    DateTime::from_timestamp_micros(time).map(|time| time.to_rfc3339_opts(SecondsFormat::Micros, true))
+    Timestamp::from_microsecond(time).ok().map(|time| format!("{time:.6}"))
 }
 
-fn duration(text: &str) -> Result<TimeDelta, &'static str> {
+/// Returns the local time zone, which is UTC on a machine that sets none. A zone that is set but unknown is an error,
+/// because falling back to UTC would select a restore point from another hour.
+fn local_zone() -> Result<TimeZone, String> {
+    const REMEDY: &str =
+        "set TZ to a name such as Europe/Berlin, or add UTC or an offset such as +01:00 to the time";
+    TimeZone::try_system().or_else(|_unknown| match std::env::var_os("TZ") {
+        Some(name) => Err(format!("the time zone TZ={} is unknown; {REMEDY}", name.display())),
+        None if Path::new(SYSTEM_ZONE).is_symlink() || Path::new(SYSTEM_ZONE).exists() => {
+            Err(format!("{SYSTEM_ZONE} is not a readable time zone; {REMEDY}"))
+        }
+        None => Ok(TimeZone::UTC),
+    })
+}
+
+fn duration(text: &str) -> Result<Duration, &'static str> {
     // Reject the ambiguous unit `M`: `--backup-keep` reads it as months, but users who type in capitals mean minutes.
     if text.split(|letter: char| !letter.is_ascii_alphabetic()).any(|unit| unit == "M") {
         return Err("M may mean minutes or months; use min or months");
     }
-    let duration = humantime::parse_duration(&text.to_ascii_lowercase()).ok();
-    duration.and_then(|duration| TimeDelta::from_std(duration).ok()).ok_or(SYNTAX_HINT)
+    humantime::parse_duration(&text.to_ascii_lowercase()).or(Err(SYNTAX_HINT))
 }
 
 fn parse_unix_time(text: &str) -> Option<i64> {
@@ -69,7 +93,7 @@ fn parse_unix_time(text: &str) -> Option<i64> {
 
 /// Splits the time zone off an uppercase time string. The zone is either a separate word or a suffix of the time of
 /// day.
-fn split_zone(text: &str) -> (String, Option<FixedOffset>) {
+fn split_zone(text: &str) -> (String, Option<Offset>) {
     let mut text = text.replace(", ", " ").replace(',', ".");
     if text.starts_with(|first: char| first.is_ascii_digit()) {
         // Find the `T` that separates date and time in ISO 8601. Unlike the one in `UTC`, it follows a digit.
@@ -89,32 +113,32 @@ fn split_zone(text: &str) -> (String, Option<FixedOffset>) {
 }
 
 /// Parses `Z`, `UTC`, `GMT` or a numeric offset. Other zone names are rejected, because several zones share them.
-fn offset(word: &str) -> Option<FixedOffset> {
+fn offset(word: &str) -> Option<Offset> {
     if ["Z", "UTC", "GMT"].contains(&word) {
-        return FixedOffset::east_opt(0);
+        return Some(Offset::UTC);
     }
-    let time = DateTime::parse_from_str(&format!("2000-01-01 00:00 {word}"), "%Y-%m-%d %H:%M %#z");
-    time.ok().map(|time| *time.offset())
+    ["%z", "%:::z"].iter().find_map(|format| strtime::parse(format, word).ok()?.offset())
 }
 
-/// Parses a date, a time of day or both in the time zone of `now`, which also supplies a missing date. Returns `None`
-/// if the text has none of these forms.
-fn parse_in_zone<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<Option<i64>, &'static str> {
-    let full = DATE_TIME_FORMATS.iter().find_map(|format| NaiveDateTime::parse_from_str(text, format).ok());
-    let midnight = || Some(text.parse::<NaiveDate>().ok()?.and_time(NaiveTime::MIN));
+/// Parses a date, a time of day or both in `zone`. `now` supplies a missing date. Returns `None` if the text has none
+/// of these forms.
+fn parse_in_zone(text: &str, zone: &TimeZone, now: Timestamp) -> Result<Option<i64>, &'static str> {
+    let full = DATE_TIME_FORMATS.iter().find_map(|format| DateTime::strptime(format, text).ok());
+    let midnight = || Date::strptime("%Y-%m-%d", text).ok().map(DateTime::from);
     let recent = || {
-        let (days, time) = match text.split_once(' ') {
-            Some(("YESTERDAY", time)) => (1, time),
-            Some(("TODAY", time)) => (0, time),
-            _ => (0, text),
+        let today = zone.to_datetime(now).date();
+        let (date, time) = match text.split_once(' ') {
+            Some(("YESTERDAY", time)) => (today.yesterday().ok()?, time),
+            Some(("TODAY", time)) => (today, time),
+            _ => (today, text),
         };
-        Some(now.date_naive().checked_sub_days(Days::new(days))?.and_time(time.parse().ok()?))
+        let time = ["%H:%M:%S%.f", "%H:%M"].iter().find_map(|format| Time::strptime(format, time).ok())?;
+        Some(date.to_datetime(time))
     };
-    match full.or_else(midnight).or_else(recent).map(|time| now.timezone().from_local_datetime(&time)) {
-        None => Ok(None),
-        Some(MappedLocalTime::Single(time)) => Ok(Some(time.timestamp_micros())),
-        Some(_) => {
+    match full.or_else(midnight).or_else(recent).map(|time| zone.to_ambiguous_timestamp(time)) {
+        Some(time) if time.is_ambiguous() => {
             Err("this local time is ambiguous because of a clock change; add a UTC offset, such as +01:00")
         }
+        time => Ok(time.and_then(|time| time.unambiguous().ok()).map(Timestamp::as_microsecond)),
     }
 }

@@ -9,9 +9,11 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::Builder;
 
-use chrono::{Local, NaiveDateTime, TimeDelta, Utc};
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
 
 use crate::config::RotationConfig;
 
@@ -66,7 +68,7 @@ impl Rotation {
         }
         let mut time = self.files.now();
         while ["", COMPRESSED].iter().any(|suffix| self.files.path_at(time, suffix).exists()) {
-            time += TimeDelta::milliseconds(1);
+            time += SignedDuration::from_millis(1);
         }
         fs::rename(&self.files.path, self.files.path_at(time, ""))?;
         Ok(metadata.mode() & 0o777)
@@ -80,23 +82,24 @@ impl Rotation {
 }
 
 impl OldFiles {
-    fn now(&self) -> NaiveDateTime {
-        if self.config.is_local_time { Local::now().naive_local() } else { Utc::now().naive_utc() }
+    fn now(&self) -> DateTime {
+        let zone = if self.config.is_local_time { TimeZone::system() } else { TimeZone::UTC };
+        zone.to_datetime(Timestamp::now())
     }
 
-    fn path_at(&self, time: NaiveDateTime, suffix: &str) -> PathBuf {
+    fn path_at(&self, time: DateTime, suffix: &str) -> PathBuf {
         let Self { prefix, extension, .. } = self;
-        self.path.with_file_name(format!("{prefix}{}{extension}{suffix}", time.format(TIME_FORMAT)))
+        self.path.with_file_name(format!("{prefix}{}{extension}{suffix}", time.strftime(TIME_FORMAT)))
     }
 
     /// Returns the timestamps of the rotated files, newest first.
-    fn times(&self) -> io::Result<Vec<NaiveDateTime>> {
+    fn times(&self) -> io::Result<Vec<DateTime>> {
         let mut times = Vec::new();
         for entry in fs::read_dir(self.path.parent().unwrap_or(&self.path))? {
             let name = entry?.file_name().to_string_lossy().into_owned();
             let time = [COMPRESSED, ""].iter().find_map(|suffix| {
                 let time = name.strip_prefix(&self.prefix)?.strip_suffix(suffix)?;
-                NaiveDateTime::parse_from_str(time.strip_suffix(&self.extension)?, TIME_FORMAT).ok()
+                DateTime::strptime(TIME_FORMAT, time.strip_suffix(&self.extension)?).ok()
             });
             times.extend(time);
         }
@@ -110,7 +113,8 @@ impl OldFiles {
         let mut result = Ok(());
         // Process the oldest files first, so that deletions free space before compression needs it.
         for (newer, time) in self.times()?.into_iter().enumerate().rev() {
-            let is_old = u64::try_from((now - time).num_days()).is_ok_and(|days| days >= max_days);
+            let is_old =
+                u64::try_from(now.duration_since(time).as_hours() / 24).is_ok_and(|days| days >= max_days);
             let (plain, compressed) = (self.path_at(time, ""), self.path_at(time, COMPRESSED));
             if (max_files > 0 && newer as u64 >= max_files) || (max_days > 0 && is_old) {
                 for path in [plain, compressed].iter().filter(|path| path.exists()) {

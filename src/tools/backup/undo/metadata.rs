@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use chrono::{DateTime, SecondsFormat};
+use jiff::Timestamp;
 use prost::Message;
 use serde_json::Value;
 
@@ -93,7 +93,7 @@ impl Metadata {
             metadata["ownerReferences"].as_array().into_iter().flatten().map(|owner| {
                 (text(&owner["uid"]), format!("{} {}", text(&owner["kind"]), text(&owner["name"])))
             });
-        let deletion = metadata["deletionTimestamp"].as_str().map(DateTime::parse_from_rfc3339);
+        let deletion = metadata["deletionTimestamp"].as_str().map(str::parse::<Timestamp>);
         let grace_seconds = metadata["deletionGracePeriodSeconds"].as_i64().unwrap_or(0);
         Some(Self {
             uid: text(&metadata["uid"]),
@@ -101,7 +101,7 @@ impl Metadata {
             terminating_since: deletion
                 .transpose()
                 .ok()?
-                .map(|time| time_of_request(time.timestamp(), grace_seconds)),
+                .map(|time| time_of_request(time.as_second(), grace_seconds)),
         })
     }
 }
@@ -109,6 +109,5 @@ impl Metadata {
 /// Returns when an object's deletion was requested. The `deletionTimestamp` is the end of the grace period, which
 /// starts with the request.
 fn time_of_request(timestamp_seconds: i64, grace_seconds: i64) -> String {
-    let time = DateTime::from_timestamp(timestamp_seconds.saturating_sub(grace_seconds), 0);
-    time.unwrap_or_default().to_rfc3339_opts(SecondsFormat::Secs, true)
+    Timestamp::from_second(timestamp_seconds.saturating_sub(grace_seconds)).unwrap_or_default().to_string()
 }
