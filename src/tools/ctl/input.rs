@@ -1,7 +1,7 @@
 //! Reads and splits the input lines of `txn` and `watch -i`, and handles the signals that stop a command.
 
 use std::ffi::OsString;
-use std::io::{self, BufRead};
+use std::io::{self, BufRead, BufReader, IsTerminal, Read, Stdin};
 use std::os::unix::ffi::OsStringExt;
 
 use tokio::signal::unix::SignalKind;
@@ -10,24 +10,39 @@ use tokio::sync::mpsc;
 use super::failure::{CtlResult, Exit, ExitWith, FAILED, INVALID_INPUT};
 use crate::tools::{go, terminal};
 
+/// Larger than the buffer within `Stdin`, so that every read empties that buffer and no input stays hidden there.
+const BUFFER_BYTES: usize = 64 << 10;
+
 /// The lines of standard input. A separate thread reads them, so that the connection stays responsive while a user
 /// types.
 pub(super) struct InputLines(mpsc::Receiver<io::Result<Vec<u8>>>);
 
 impl InputLines {
     pub(super) fn start() -> CtlResult<Self> {
+        Self::start_with_parts(usize::MAX)
+    }
+
+    /// Reads input that consists of `parts` parts, each of which ends with a blank line. After the last one, call
+    /// `leftover`.
+    pub(super) fn start_with_parts(mut parts: usize) -> CtlResult<Self> {
         let (sender, lines) = mpsc::channel(1);
         let read = move || {
+            let mut input = BufReader::with_capacity(BUFFER_BYTES, io::stdin());
             for number in 1_u64.. {
                 let mut line = Vec::new();
-                let read = io::stdin().lock().read_until(b'\n', &mut line);
+                let read = input.read_until(b'\n', &mut line);
                 // Discard a last line that has no newline, because it may be truncated.
                 let is_end = read.is_ok() && line.pop() != Some(b'\n');
                 let line = read.and_then(|_| if number == 1 { terminal::strip_bom(line) } else { Ok(line) });
+                parts -= usize::from(line.as_ref().is_ok_and(|line| trim(line).is_empty()));
                 if is_end || sender.blocking_send(line).is_err() {
+                    return;
+                }
+                if parts == 0 {
                     break;
                 }
             }
+            drop(arrived_text(input).map(|line| sender.blocking_send(line)));
         };
         std::thread::Builder::new().name("input".to_owned()).spawn(read).exit_with(FAILED)?;
         Ok(Self(lines))
@@ -43,6 +58,21 @@ impl InputLines {
     pub(super) async fn next_or(&mut self, on_eof: fn(Exit) -> Exit) -> CtlResult<Vec<u8>> {
         self.0.recv().await.ok_or_else(|| on_eof(Exit::new(INVALID_INPUT, "EOF")))?.exit_with(INVALID_INPUT)
     }
+
+    /// Returns the first line with text after the last part, if one has already arrived.
+    pub(super) async fn leftover(mut self) -> CtlResult<Option<Vec<u8>>> {
+        self.0.recv().await.transpose().exit_with(INVALID_INPUT)
+    }
+}
+
+/// Returns the next line that is not blank. Reads only what has already arrived, because a caller may keep its pipe
+/// open while it waits for the result. Reads nothing from a terminal, where further input is meant for the shell.
+fn arrived_text(input: BufReader<Stdin>) -> Option<io::Result<Vec<u8>>> {
+    if input.get_ref().is_terminal() {
+        return None;
+    }
+    let arrived = input.buffer().len() as u64 + rustix::io::ioctl_fionread(input.get_ref()).unwrap_or(0);
+    input.take(arrived).split(b'\n').find(|line| !line.as_ref().is_ok_and(|line| trim(line).is_empty()))
 }
 
 /// Trims Unicode white space from both ends, as Go does. The remaining bytes need not be valid UTF-8.

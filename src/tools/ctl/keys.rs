@@ -31,7 +31,7 @@ const NO_VALUE: &str = "put command needs 1 argument and input from stdin or 2 a
 #[derive(Args)]
 pub(super) struct GetFlags {
     #[arg(value_name = "KEY [END]")]
-    words: Vec<OsString>,
+    pub(super) words: Vec<OsString>,
     #[command(flatten)]
     range: RangeChoice,
     /// Read consistency: l (linearizable) or s (serializable, may be stale).
@@ -79,7 +79,7 @@ pub(super) struct GetFlags {
 pub(super) struct PutFlags {
     /// Key and value. Use -- before a value that starts with a dash.
     #[arg(value_name = "KEY [VALUE]")]
-    words: Vec<OsString>,
+    pub(super) words: Vec<OsString>,
     /// Hexadecimal ID of the lease to attach to the key.
     #[arg(long, default_value = "0", value_name = "ID")]
     lease: String,
@@ -97,7 +97,7 @@ pub(super) struct PutFlags {
 #[derive(Args)]
 pub(super) struct DelFlags {
     #[arg(value_name = "KEY [END]")]
-    words: Vec<OsString>,
+    pub(super) words: Vec<OsString>,
     #[command(flatten)]
     choice: RangeChoice,
     /// Print the deleted key-value pairs.

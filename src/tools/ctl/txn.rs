@@ -54,7 +54,7 @@ impl TxnFlags {
     pub(super) async fn run(self, context: &Context) -> CtlResult {
         let [] = exactly(self.words, "txn command does not accept argument")?;
         let client = context.untimed_client().await?;
-        let (mut lines, mut request) = (InputLines::start()?, TxnRequest::default());
+        let (mut lines, mut request) = (InputLines::start_with_parts(3)?, TxnRequest::default());
         let prompt = |text: &str| if self.interactive { print(text) } else { Ok(()) };
         prompt("compares:\n")?;
         while let Some(line) = next_of_part(&mut lines).await? {
@@ -66,6 +66,9 @@ impl TxnFlags {
                 operations.push(RequestOp { request: Some(operation(&line).await?) });
             }
         }
+        if let Some(line) = lines.leftover().await? {
+            return Err(leftover(&line, "the third part", "end each part with exactly one empty line"));
+        }
         let response = client.call(request).await?;
         let output = context.printer.message(&response).fields(|out| fields(out, &response));
         output.simple(|out| simple(out, &response)).print()
@@ -75,6 +78,13 @@ impl TxnFlags {
 async fn next_of_part(lines: &mut InputLines) -> CtlResult<Option<Vec<u8>>> {
     let line = lines.next_or(|end| end.with_cause(INCOMPLETE_INPUT)).await?;
     Ok(Some(input::trim(&line).to_vec()).filter(|line| !line.is_empty()))
+}
+
+/// Returns the error for text that is not part of the transaction. Ignoring such text, as etcdctl does, would run a
+/// different transaction than the user meant.
+fn leftover(text: &[u8], after: &str, remedy: &str) -> Exit {
+    let text = go::quote(input::trim(text));
+    Exit::new(INVALID_INPUT, format!("nothing was sent, because {text} follows {after}; {remedy}"))
 }
 
 /// Parses a comparison such as `mod("key") > "0"`.
@@ -90,8 +100,11 @@ fn comparison(line: &[u8]) -> CtlResult<Compare> {
     let rest = input::trim(rest.ok_or_else(|| incomplete(&key, ""))?);
     let readable = rest.utf8_chunks().next().map_or("", |chunk| chunk.valid());
     let sign = readable.split(char::is_whitespace).next().unwrap_or_default();
-    let (value, _rest) =
+    let (value, rest) =
         go::unquote(input::trim(&rest[sign.len()..])).ok_or_else(|| incomplete(&key, sign))?;
+    if !input::trim(rest).is_empty() {
+        return Err(leftover(rest, "a comparison", "write each comparison on its own line"));
+    }
     let number = |radix| {
         let number = go::parse_int(&String::from_utf8_lossy(&value), radix);
         number.map_err(|_no_number| Exit::new(INVALID_INPUT, format!("invalid txn compare request: {text}")))
@@ -124,7 +137,16 @@ async fn operation(line: &[u8]) -> CtlResult<Request> {
     }
     let mut divided = SplitCommandLine::new(Operation::command(), words);
     let parsed = divided.matches().and_then(|matches| Operation::from_arg_matches(&matches));
-    Ok(match parsed.ok().filter(|_| divided.unknown.is_none()).ok_or_else(|| invalid("txn request"))? {
+    let operation =
+        parsed.ok().filter(|_| divided.unknown.is_none()).ok_or_else(|| invalid("txn request"))?;
+    let (Operation::Get(GetFlags { words, .. })
+    | Operation::Put(PutFlags { words, .. })
+    | Operation::Del(DelFlags { words, .. })) = &operation;
+    if let Some(word) = words.get(2) {
+        let remedy = "put quotes around a key or value with spaces";
+        return Err(leftover(word.as_encoded_bytes(), "an operation's two arguments", remedy));
+    }
+    Ok(match operation {
         Operation::Get(flags) => Request::RequestRange(flags.request()?),
         Operation::Put(flags) => Request::RequestPut(flags.request(|| None)?),
         Operation::Del(flags) => Request::RequestDeleteRange(flags.request().await?),

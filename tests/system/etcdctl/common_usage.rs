@@ -115,6 +115,37 @@ async fn transactions_from_editors_run_or_are_explained() {
 }
 
 #[tokio::test]
+async fn a_transaction_with_leftover_text_is_not_sent() {
+    let server = Server::start(decklog_program(), &[]).await;
+    let txn = || command(&format!("{} txn", flags_for(&server)));
+    let file = server.launch.folder.path().join("transaction");
+    for input in [
+        "mod(\"a\") = \"0\" && mod(\"b\") = \"2\"\n\nput k v\n\n\n",
+        "\nput k {\"a\": 1}\n\n\n",
+        "\nput k v\nget a b c\n\n\n",
+        "\nput k v\ndel a b c\n\n\n",
+        "mod(\"a\") = \"0\"\n\n\nput k v\n\nget k\n\n",
+        "\nput k v\n\n\n\n\nget k",
+    ] {
+        let output = with_input(&mut txn(), input);
+        assert!(
+            output.code == Some(3) && output.stderr_text().contains("nothing was sent"),
+            "{input:?}: {output:?}"
+        );
+    }
+    // This leftover text lies beyond what the command has buffered when the third part ends.
+    std::fs::write(&file, format!("\nput k v\n{}get k\n", "\n".repeat(100_000))).expect("written");
+    let output = txn().stdin(std::fs::File::open(&file).expect("a file")).output().expect("the command runs");
+    assert_eq!(output.status.code(), Some(3), "{output:?}");
+    assert_eq!(server.metric("etcd_mvcc_put_total"), 0.0);
+
+    // Further blank lines are allowed, and the command does not wait for its input to be closed.
+    let mut open = CapturedProcess::spawn(&mut txn());
+    open.write("mod(\"a\") = \"0\" \n\nput k '{\"a\": 1}' --prev-kv\n\n\n \n\n");
+    assert_eq!(open.wait_for_end(LIMIT).expect("the command ends").stdout_text(), "SUCCESS\n\nOK\n");
+}
+
+#[tokio::test]
 async fn a_dead_endpoint_does_not_hide_others_with_auth() {
     let server = Server::start(decklog_program(), &["--bcrypt-cost=4"]).await;
     stdout(&format!("{} user add root:secret", flags_for(&server)));
