@@ -141,5 +141,11 @@ pub(crate) fn parse_backup_target(
 
 pub(crate) fn parse_retention(text: &str) -> Result<Duration, &'static str> {
     let time = humantime::parse_duration(text.trim()).ok().filter(|time| *time >= MIN_RETENTION);
-    time.ok_or("it must be a duration such as 36h or 7d, and at least 1s")
+    let time = time.ok_or("it must be a duration such as 36h or 7d, and at least 1s")?;
+    // Other backup programs read `3m` as months. Taking it for minutes would delete nearly all restore points.
+    let number = text.trim().strip_suffix('m').and_then(|number| number.trim().parse::<f64>().ok());
+    if number.is_some_and(|number| number < 60.0) {
+        return Err("m may mean minutes or months; use min or months");
+    }
+    Ok(time)
 }

@@ -143,6 +143,8 @@ refuses 'compaction: {retention: 1d}' retention
 for time in true 60 0s; do refuses "compaction: {whenFull: $time}" whenFull; done
 for rule in /a/ /a/=5 /a/=0keys '/a/*=1MB' '/a/*/b/=1MB'; do refuses "prefixQuotas: ['$rule']" prefixQuotas; done
 for keep in 0s week '"7"' '"7d\n- --flag"'; do refuses "backup: {keep: $keep}" keep; done
+for keep in 1m '3 m' 59m; do refuses "backup: {to: s3://a/b, keep: $keep}" 'use min or months'; done
+for keep in 60m 1440m 168h0m0s 30min 3months; do gives "backup: {to: s3://a/b, keep: $keep}" "--backup-keep=$keep"; done
 refuses '{restore: {from: "s3://a/b/"}, backup: {to: "s3://a/b"}}' 'would write into'
 refuses '{restore: {from: /restore/store, existingClaim: a}, backup: {existingClaim: a}}' 'would write into'
 refuses 'restore: {point: 1-9-7-20}' 'no source'

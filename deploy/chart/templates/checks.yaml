@@ -13,6 +13,9 @@
 {{- if and .to .existingClaim }}
 {{- fail "backup.to and backup.existingClaim both specify a target: set only one" }}
 {{- end }}
+{{- if regexMatch "^ *0*[1-5]?[0-9]([.][0-9]+)? *m *$" .keep }}
+{{- fail "in backup.keep, m may mean minutes or months: use min or months" }}
+{{- end }}
 {{- $restore := $.Values.restore | default dict }}
 {{- $target := include "decklog.backupTarget" $ }}
 {{- if and (not $target) (or .restore $restore.code (and (or .keySecret .s3Secret .s3CaConfigMap) (not $restore.from))) }}
