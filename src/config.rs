@@ -43,6 +43,7 @@ pub(crate) use auto::{AutoConfig, DRILL_SUFFIX, MOVED_SUFFIX, RESUME_PREFIX};
 pub(crate) use backup::{AwsVariables, BackupConfig, BackupLocation, parse_backup_target, parse_retention};
 pub(crate) use build::UNPACED_COMPACTION_BATCH;
 use command_line::ParsedCommandLine;
+pub(crate) use command_line::variable_warning;
 pub(crate) use commands::Tool;
 pub use corruption::CorruptionConfig;
 pub use discovery::{Discovery, DiscoveryMethod, DiscoveryService};

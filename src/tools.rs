@@ -30,6 +30,7 @@ pub mod terminal;
 mod ui_server;
 mod usage;
 mod utl;
+mod variables;
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
@@ -70,6 +71,21 @@ pub fn run_tool(binary: &Path, args: &[OsString]) -> Option<ExitCode> {
 
 /// Runs a tool, which parses `args` itself.
 fn run(tool: Tool, args: Vec<OsString>) -> ExitCode {
+    // `ctl` and the backup commands check their variables themselves, and the remaining tools read none.
+    if matches!(
+        tool,
+        Tool::Bench
+            | Tool::Doctor
+            | Tool::Du
+            | Tool::Health
+            | Tool::Move
+            | Tool::Resize
+            | Tool::Snapshot
+            | Tool::Top
+            | Tool::Ui
+    ) {
+        variables::warn(&[variables::CONNECTION]);
+    }
     match tool {
         Tool::Backup => backup::run(args),
         Tool::Bench => bench::run(args),

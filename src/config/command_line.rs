@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use super::flags::{self, Kind};
+use super::flags::{self, Flag, Kind};
 use super::setting::Setting;
 use super::values::Values;
 use super::{Error, Tool, hint};
@@ -117,6 +117,29 @@ fn not_a_flag(word: String, bare_bool_flag: Option<Setting>) -> Error {
     Error::NotAFlag { word, hint }
 }
 
+/// Returns a warning if the environment variable `name` looks like one of the server's, but is not. The warning omits
+/// the variable's value, which may be a secret.
+pub(crate) fn variable_warning(name: &str) -> Option<String> {
+    let unrecognized = |hint| Some(format!("unrecognized environment variable {name}{hint}"));
+    match name.split_once('_')? {
+        ("ETCD", rest) if NOT_FLAGS.contains(&name) || flag_of_variable(rest).is_some() => None,
+        ("ETCD", _) if BITNAMI_PASSWORDS.contains(&name) => {
+            unrecognized(": it does not enable authentication; use --initial-root-password-file for that")
+        }
+        ("ETCD", _) => unrecognized(""),
+        ("DECKLOG", rest) if flag_of_variable(rest).is_some() || rest == "CONFIG_FILE" => {
+            Some(format!("{name} has no effect: the variable is named ETCD_{rest}"))
+        }
+        ("DECKLOG", rest) if rest.starts_with("BACKUP") => unrecognized(""),
+        _ => None,
+    }
+}
+
+/// Returns the flag that a variable sets, given the variable's name without its prefix.
+fn flag_of_variable(rest: &str) -> Option<&'static Flag> {
+    flags::find(&rest.to_ascii_lowercase().replace('_', "-"))
+}
+
 /// Sets the flags that `is_wanted` selects from their `ETCD_*` variables. The variables of other flags cause a warning
 /// that the configuration file takes precedence.
 fn add_variables(
@@ -126,25 +149,11 @@ fn add_variables(
 ) -> Result<(), Error> {
     for (key, value) in env {
         let key = key.to_string_lossy();
-        let flag_name = |rest: &str| rest.to_ascii_lowercase().replace('_', "-");
-        let Some(rest) = key.strip_prefix("ETCD_") else {
-            if let Some(rest) = key.strip_prefix("DECKLOG_")
-                && (flags::find(&flag_name(rest)).is_some() || rest == "CONFIG_FILE")
-            {
-                values.warnings.push(format!("{key} has no effect: the variable is named ETCD_{rest}"));
-            }
-            continue;
-        };
-        if NOT_FLAGS.contains(&key.as_ref()) || value.is_empty() {
+        if value.is_empty() {
             continue;
         }
-        let Some(flag) = flags::find(&flag_name(rest)) else {
-            let hint = match BITNAMI_PASSWORDS.contains(&key.as_ref()) {
-                true => ": it does not enable authentication; use --initial-root-password-file for that",
-                false => "",
-            };
-            // The warning omits the variable's value, which may be a secret.
-            values.warnings.push(format!("unrecognized environment variable {key}{hint}"));
+        let Some(flag) = key.strip_prefix("ETCD_").and_then(flag_of_variable) else {
+            values.warnings.extend(variable_warning(&key));
             continue;
         };
         if !is_wanted(flag.name) {

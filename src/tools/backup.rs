@@ -34,7 +34,8 @@ use crate::server;
 use crate::state::{etcd_files, snapshot};
 use crate::tools::help_text::examples;
 use crate::tools::output::OutputArguments;
-use crate::tools::{temporary, terminal, utl};
+use crate::tools::{temporary, terminal, utl, variables};
+pub(super) use follow::is_follower_variable;
 use undo::MissingKeys;
 
 /// Write, inspect and verify a continuous backup. S3 access uses the AWS_* environment variables.
@@ -82,7 +83,7 @@ struct Query {
 #[derive(Args)]
 struct Source {
     /// Backup directory or s3://BUCKET/PREFIX.
-    #[arg(value_name = "URL")]
+    #[arg(env = TlsArguments::variable("ETCD_BACKUP_TO"), value_name = "URL")]
     location: BackupLocation,
     #[command(flatten)]
     reading: ReadOptions,
@@ -148,6 +149,9 @@ enum Error {
     NoTimeline(u64),
     #[error("problems found in the backup: {0}")]
     Faults(usize),
+    /// The command has already printed why it fails.
+    #[error("the command failed")]
+    Reported,
     #[error(
         "a cluster in this backup may already have been restored from this restore point; use the same point \
          for every member:{0}"
@@ -233,7 +237,10 @@ struct OpenBackup {
 
 /// Runs `decklog backup` with the arguments after its name.
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
-    let open = |source: &Source| source.reading.open(&source.location);
+    let open = |source: &Source| {
+        variables::warn(&variables::BACKUP);
+        source.reading.open(&source.location)
+    };
     let result = match Command::parse_from(std::iter::once("decklog backup".into()).chain(args)) {
         Command::Follow(flags) => return follow::run(*flags),
         Command::List(Query { source, output }) => {
@@ -250,6 +257,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     match result {
         // A closed pipe, as with `| head`, is not a failure.
         Err(Error::Print(error)) if error.kind() == ErrorKind::BrokenPipe => ExitCode::SUCCESS,
+        Err(Error::Reported) => ExitCode::FAILURE,
         Err(error) => terminal::print_error(&format!("decklog backup: {error}")),
         Ok(()) => ExitCode::SUCCESS,
     }
@@ -257,6 +265,8 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 
 /// Runs `decklog restore` with the arguments after its name.
 pub(crate) fn restore(args: Vec<OsString>) -> ExitCode {
+    variables::warn(&variables::BACKUP);
+    variables::warn(&[variables::CONNECTION]);
     match restore::RestoreCommand::parse_from(std::iter::once("decklog restore".into()).chain(args)).run() {
         Err(error) => terminal::print_error(&format!("decklog restore: {error}")),
         Ok(()) => ExitCode::SUCCESS,
@@ -265,6 +275,7 @@ pub(crate) fn restore(args: Vec<OsString>) -> ExitCode {
 
 /// Runs `decklog open` with the arguments after its name.
 pub(crate) fn open(args: Vec<OsString>) -> ExitCode {
+    variables::warn(&variables::BACKUP);
     let result = open::OpenCommand::parse_from(std::iter::once("decklog open".into()).chain(args)).run();
     result.unwrap_or_else(|error| terminal::print_error(&format!("decklog open: {error}")))
 }

@@ -34,6 +34,7 @@ use crate::net::tls::TlsArguments;
 use crate::tools::help_text::examples;
 use crate::tools::pflag::{self, Shell, SplitCommandLine};
 use crate::tools::{runtime, terminal, utl};
+pub(super) use environment::is_variable;
 use failure::{CtlResult, Exit, ExitWith};
 pub(crate) use keys::prefix_range;
 use printer::Printer;

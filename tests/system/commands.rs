@@ -2,6 +2,7 @@
 //! explain mistakes.
 
 mod help;
+mod input;
 mod page;
 
 use std::fs;

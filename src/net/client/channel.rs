@@ -124,7 +124,7 @@ impl ChannelOptions {
             Some(variable) => io::Error::other(format!(
                 "{error} (through the proxy set by {variable}; add the host to NO_PROXY to connect directly)"
             )),
-            None => error,
+            None => suggest_port(error, target),
         })
     }
 
@@ -142,6 +142,18 @@ impl ChannelOptions {
         let channel = endpoint.connect_with_connector(OneConnection(Some(connection))).await;
         preface.await.unwrap_or_else(|_dropped| Err(ErrorKind::UnexpectedEof.into()))?;
         channel.map_err(|error| io::Error::other(root_cause(&error)))
+    }
+}
+
+/// Extends the error for a default HTTP port at which nothing listens. The endpoint probably lacks its port.
+fn suggest_port(error: io::Error, target: &Target) -> io::Error {
+    let is_absent = matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::TimedOut);
+    match target.authority().rsplit_once(':') {
+        Some((host, port @ ("80" | "443"))) if is_absent => io::Error::new(
+            error.kind(),
+            format!("{error} at port {port}; if the endpoint's port is missing, add it, as in {host}:2379"),
+        ),
+        _ => error,
     }
 }
 

@@ -1,6 +1,7 @@
 //! `decklog backup changes`, which lists when keys, users and roles changed. Values are not shown, because they may be
 //! secret.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{Error, OpenBackup, escape_bytes, fail_on_faults, has_prefix, print, times};
 use crate::backup::records::{self, Effect};
-use crate::backup::{RestorePoint, RestoreTarget, Segment, Timeline};
+use crate::backup::{self, RestorePoint, RestoreTarget, Segment, Timeline};
 use crate::storage::{Table, TableWrite};
 use crate::tools::output::OutputArguments;
 use crate::tools::terminal;
@@ -29,20 +30,59 @@ pub(super) struct ChangeFilter {
     output: OutputArguments,
 }
 
+/// What the search has found so far, in all timelines.
+#[derive(Default)]
+struct Search {
+    has_matches: bool,
+    defective_segments: usize,
+    /// Why intact segments could not be read with the given keys. Each reason is reported once.
+    key_mismatches: BTreeSet<String>,
+    /// Describes the searched range of each timeline.
+    ranges: Vec<String>,
+}
+
 pub(super) fn run(backup: &OpenBackup, filter: &ChangeFilter) -> Result<(), Error> {
-    let mut faults = 0;
+    let mut search = Search::default();
     for timeline in backup.selected_timelines() {
         if backup.selected_timelines().count() > 1 && !filter.output.is_json() {
             print(&format!("timeline {}\n", timeline.number))?;
         }
-        faults += filter.show(backup, timeline)?;
+        filter.show(backup, timeline, &mut search)?;
     }
-    fail_on_faults(faults)
+    fail_on_faults(search.defective_segments)?;
+    if !search.key_mismatches.is_empty() {
+        return Err(Error::Reported);
+    }
+    if !search.has_matches {
+        terminal::print_error(&format!("No matching changes in {}", search.ranges.join("; or in ")));
+    }
+    Ok(())
+}
+
+impl Search {
+    /// Reports a segment that cannot be read. Fails if the whole target is inaccessible.
+    fn skip_segment(&mut self, error: backup::Error) -> Result<(), Error> {
+        let error = error.into_defect()?;
+        match &error {
+            backup::Error::Unusable { defect, .. } if error.is_key_mismatch() => {
+                if self.key_mismatches.insert(defect.to_string()) {
+                    terminal::print_error(&format!(
+                        "decklog backup: cannot list the part of the backup that {defect}"
+                    ));
+                }
+            }
+            _ => {
+                terminal::print_error(&format!("Warning: {error}"));
+                self.defective_segments += 1;
+            }
+        }
+        Ok(())
+    }
 }
 
 impl ChangeFilter {
-    /// Prints the matching changes of one timeline. Returns the number of defective segments.
-    fn show(&self, backup: &OpenBackup, timeline: &Timeline) -> Result<usize, Error> {
+    /// Prints the matching changes of one timeline.
+    fn show(&self, backup: &OpenBackup, timeline: &Timeline, search: &mut Search) -> Result<(), Error> {
         let (archive, summary) = (&backup.archive, &backup.summary);
         let restore_target = |point: RestorePoint| {
             summary.restore_target(timeline.number, &point).bumped(summary.unknown_revision_bump())
@@ -52,18 +92,23 @@ impl ChangeFilter {
             .rfind(|full_backup| self.since.is_some_and(|since| full_backup.header.end.time < since));
         let numbers = archive
             .segments_from(timeline.number, earlier.map_or(0, |full_backup| full_backup.number + 1))?;
-        let (mut faults, mut previous) = (0, earlier.map(|full_backup| full_backup.number));
+        let mut previous = earlier.map(|full_backup| full_backup.number);
+        // The searched range begins at the last restore point before `--since`, or else where the first segment does.
+        let (mut start, mut end) = (earlier.map(|full_backup| full_backup.header.end), None);
         for (number, read) in
             numbers.iter().zip(archive.read_segments(timeline.number, numbers.iter().copied()))
         {
             let (segment, entries) = match read {
-                Err(defect) if defect.is_defect() => {
-                    terminal::print_error(&format!("Warning: {defect}"));
-                    faults += 1;
+                Ok(read) => read,
+                Err(error) => {
+                    search.skip_segment(error)?;
                     continue;
                 }
-                read => read?,
             };
+            let mut points = entries.iter().map(|(point, _)| *point).chain([segment.header.end]);
+            let skipped =
+                points.clone().take_while(|point| self.since.is_some_and(|since| point.time < since));
+            (start, end) = (skipped.last().or(start).or(points.next()), Some(segment.header.end));
             if previous
                 .replace(*number)
                 .is_some_and(|previous| segment.starts_run() || previous + 1 < *number)
@@ -74,9 +119,19 @@ impl ChangeFilter {
             let lines =
                 entries.iter().map(|entry| self.lines(timeline.number, &segment, entry, &restore_target));
             let lines = lines.collect::<Result<String, _>>();
-            print(&lines.map_err(|reason| crate::backup::Error::damaged(&segment.name(), reason))?)?;
+            let lines = lines.map_err(|reason| backup::Error::damaged(&segment.name(), reason))?;
+            search.has_matches |= !lines.is_empty();
+            print(&lines)?;
         }
-        Ok(faults)
+        let range = start.map(|start| {
+            format!(
+                " from {} to {}",
+                times::describe_point(&start),
+                times::describe_point(&end.unwrap_or(start))
+            )
+        });
+        search.ranges.push(format!("timeline {}{}", timeline.number, range.unwrap_or_default()));
+        Ok(())
     }
 
     fn lines(

@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, Command};
 use rustix::process::Signal;
 use tokio::runtime::{Builder, Handle};
 use tokio::signal::unix::{SignalKind, signal};
@@ -49,7 +49,7 @@ use crate::net::tls::TlsArguments;
 use crate::server::process::{self, StopSignals};
 use crate::telemetry::logging;
 use crate::tools::listener::Listener;
-use crate::tools::temporary;
+use crate::tools::{temporary, variables};
 use connection::Connector;
 use error::Error;
 use health::Health;
@@ -63,7 +63,7 @@ const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 #[command(mut_arg("max_recv_bytes", |flag| flag.help("Maximum response size. A larger one leaves a gap. 0 means 48 MiB")))]
 pub(super) struct Flags {
     /// s3://BUCKET/PREFIX, or an existing directory. Use one below a mount point, so that a missing mount is noticed.
-    #[arg(long, env = TlsArguments::variable("ETCD_BACKUP_TO"), value_name = "URL")]
+    #[arg(long, visible_alias = "backup-to", env = TlsArguments::variable("ETCD_BACKUP_TO"), value_name = "URL")]
     to: String,
     /// How long each restore point is kept.
     #[arg(long, env = TlsArguments::variable("ETCD_BACKUP_KEEP"), value_name = "TIME")]
@@ -104,8 +104,25 @@ impl Context {
     }
 }
 
+/// Checks whether the environment variable `name` sets one of this command's flags.
+pub(crate) fn is_follower_variable(name: &str) -> bool {
+    let command = Flags::augment_args(Command::new("follow"));
+    command.get_arguments().any(|flag| flag.get_env().is_some_and(|variable| variable == name))
+}
+
 /// Runs the command until a startup check fails or a stop signal arrives.
 pub(super) fn run(flags: Flags) -> ExitCode {
+    // Other unknown variables cause only a warning, because Kubernetes sets some for a Service named `etcd-backup`.
+    let misspelt_key =
+        variables::unknown(&variables::BACKUP).into_iter().find(|found| found.name.contains("KEY"));
+    if let Some(variable) = misspelt_key.filter(|_| flags.backup_key_file.is_none()) {
+        logging::print_exit_reason(&format!(
+            "decklog backup follow: {0} has no effect, so the backup would not be encrypted; set ETCD_BACKUP_KEY_FILE \
+             to the path of the key file, or unset {0}",
+            variable.name
+        ));
+        return ExitCode::FAILURE;
+    }
     process::use_small_pages();
     process::abort_on_panic(logging::print_exit_reason);
     // Other threads use the runtime's timers until the process exits, and would panic if it were shut down.
@@ -125,6 +142,9 @@ pub(super) fn run(flags: Flags) -> ExitCode {
 
 async fn serve(flags: Flags) -> Result<(), Error> {
     logging::begin(&LogConfig { level: "info".to_owned(), json: true, outputs: Vec::new() })?;
+    for variable in variables::unknown(&["ETCD", "DECKLOG_"]) {
+        tracing::warn!("{}", variable.warning);
+    }
     let connector = Connector::new(flags.connection.clone())?;
     let mut signals = StopSignals::listen().map_err(Error::System)?;
     prevent_suspension().map_err(Error::System)?;

@@ -44,6 +44,7 @@ const KEPT_VARIABLES: [&str; 4] = ["ENDPOINTS", "COMMAND_TIMEOUT", "HEX", "WRITE
 pub(super) struct OpenCommand {
     /// Snapshot file (plain, gzip, zip, zstd or tar), data directory of a stopped etcd member, backup directory, or
     /// s3://BUCKET/PREFIX.
+    #[arg(env = TlsArguments::variable("ETCD_BACKUP_TO"))]
     source: BackupLocation,
     /// Open the last restore point at this revision. Default: the latest restore point.
     #[arg(long, value_parser = clap::value_parser!(i64).range(1..), conflicts_with = "time")]

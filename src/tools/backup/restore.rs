@@ -3,7 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::{ArgGroup, Parser};
+use clap::builder::UnknownArgumentValueParser;
+use clap::{Arg, ArgGroup, Parser};
 use serde_json::json;
 
 use super::choice::PointSelector;
@@ -14,6 +15,7 @@ use super::{Error, OpenBackup, ReadOptions, rescue, times, undo};
 use crate::backup::{BackupSummary, FullBackup, MAX_BUMP, Replay, RestoreTarget, Segment, Timeline};
 use crate::config::{BackupLocation, Config};
 use crate::net::client::ConnectionArguments;
+use crate::net::tls::TlsArguments;
 use crate::server;
 use crate::tools::help_text::examples;
 use crate::tools::temporary::TemporaryDir;
@@ -50,11 +52,13 @@ const UNDO_FLAGS: [&str; 7] =
         .help_heading("Running cluster options").display_order(0)
         .help("Restore keys into the running cluster at these endpoints, as new writes")
 }))]
-#[command(mut_arg("discovery_srv", |domain| domain.env(None).hide(true).requires("endpoints")))]
+// With the short form `-d`, the typo `-dry-run` would name a domain, and the command would write.
+#[command(mut_arg("discovery_srv", |domain| domain.short(None).env(None).hide(true).requires("endpoints")))]
 #[command(mut_arg("entry", |entry| entry.requires("endpoints")))]
+#[command(arg = mistaken_flag("--endpoints", "--into"), arg = mistaken_flag("--backup-to", "--from"))]
 pub(super) struct RestoreCommand {
     /// Backup directory or s3://BUCKET/PREFIX. With --into, this can also be a snapshot file or archive.
-    #[arg(long, value_name = "URL")]
+    #[arg(long, env = TlsArguments::variable("ETCD_BACKUP_TO"), value_name = "URL")]
     from: BackupLocation,
     #[command(flatten)]
     reading: ReadOptions,
@@ -269,6 +273,12 @@ impl RestoreCommand {
         })?;
         Ok(config.data_dir)
     }
+}
+
+/// Rejects a flag of other commands, and suggests `meant` instead of a flag that merely has a similar spelling.
+fn mistaken_flag(typed: &'static str, meant: &'static str) -> Arg {
+    let suggestion = UnknownArgumentValueParser::suggest_arg(meant);
+    Arg::new(typed).long(typed.trim_start_matches('-')).hide(true).value_parser(suggestion)
 }
 
 fn write_snapshot(path: &Path, state: RestoreInput<'_>) -> Result<(), Error> {

@@ -16,6 +16,13 @@ const COMMAND_VARIABLES: [(&str, &str); 3] =
 /// shell with which to unset a variable.
 const FLAGS_OVERRIDE: &str = "DECKLOG_FLAGS_OVERRIDE";
 
+/// Checks whether any of etcdctl's commands reads the variable `ETCDCTL_{name}`.
+pub(crate) fn is_variable(name: &str) -> bool {
+    let root = Line::command();
+    let flags = root.get_arguments().map(|flag| flag.get_id().as_str());
+    flags.chain(COMMAND_VARIABLES.map(|(id, _)| id)).chain(["api"]).any(|id| id.to_ascii_uppercase() == name)
+}
+
 pub(super) fn check(matches: &ArgMatches) -> CtlResult {
     let root = Line::command();
     let flags_override = std::env::var_os(FLAGS_OVERRIDE).is_some_and(|value| value == "true");

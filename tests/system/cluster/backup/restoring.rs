@@ -30,53 +30,6 @@ async fn a_time_has_exactly_the_acknowledged_writes() {
     backup.restore(&["--revision=6"]).await.fails_with(&["the backup ends with revision 5 "]);
 }
 
-#[tokio::test]
-async fn times_are_read_as_people_type_them() {
-    let mut backup = fixture::unpack("plain");
-    backup.variables.push(("TZ".into(), "CET-1CEST,M3.5.0,M10.5.0/3".into()));
-    for (typed, understood) in [
-        ("2099-12-25T14:30:00Z", "2099-12-25 15:30:00.000000 +01:00"),
-        ("2099-12-25t14:30:00,25-05:00", "2099-12-25 20:30:00.250000 +01:00"),
-        ("2099-12-25 14:30", "2099-12-25 14:30:00.000000 +01:00"),
-        (" 2099-07-01 14:30:05 ", "2099-07-01 14:30:05.000000 +02:00"),
-        ("2099-12-25 14:30 UTC", "2099-12-25 15:30:00.000000 +01:00"),
-        ("2099-12-25 14:30:00 +0200", "2099-12-25 13:30:00.000000 +01:00"),
-        ("2099-12-25", "2099-12-25 00:00:00.000000 +01:00"),
-        ("14:30", " 14:30:00.000000 +0"),
-        ("Yesterday 14:30", " 14:30:00.000000 +0"),
-        ("13:31 UTC", ":31:00.000000 +0"),
-        ("13:31:05+05:30", ":01:05.000000 +0"),
-        ("2099-12-25 14:30:00.5+00:00", "2099-12-25 15:30:00.500000 +01:00"),
-        ("2099-12-25T14:30UTC", "2099-12-25 15:30:00.000000 +01:00"),
-        ("Sat Dec  5 14:30:00 UTC 2026", "2026-12-05 15:30:00.000000 +01:00"),
-        ("Sat Dec 26 02:30:00 PM UTC 2026", "2026-12-26 15:30:00.000000 +01:00"),
-        ("Sat 26 Dec 2026 02:30:00 PM +03", "2026-12-26 12:30:00.000000 +01:00"),
-        ("Sat 26 Dec 14:30:00 GMT 2026", "2026-12-26 15:30:00.000000 +01:00"),
-        ("Sat, 26 Dec 2026 14:30:00 -0500", "2026-12-26 20:30:00.000000 +01:00"),
-        ("1800000000", "2027-01-15 09:00:00.000000 +01:00"),
-        ("@1800000000.123456789", "2027-01-15 09:00:00.123456 +01:00"),
-    ] {
-        let result = backup.restore(&["--dry-run", "--time", typed]).await;
-        assert!(result.between("Wanted: ", "\n").contains(understood), "{typed}: {}", result.text);
-    }
-    for typed in [
-        "yesterday",
-        "12/25/2099",
-        "10 ago",
-        "2099-12-25 14:30 CET",
-        "99999999999y ago",
-        "20261225",
-        "@",
-        "é",
-    ] {
-        backup.restore(&["--time", typed]).await.fails_with(&["expected 2026-12-25T14:30:00Z"]);
-    }
-    backup.restore(&["--time", "1M ago"]).await.fails_with(&["use min or months"]);
-    for typed in ["2026-10-25 02:30", "2026-03-29 02:30"] {
-        backup.restore(&["--time", typed]).await.fails_with(&["because of a clock change"]);
-    }
-}
-
 /// The last member is restored while the first two are already running and writing to the same backup.
 #[tokio::test]
 async fn a_cluster_is_restored_to_an_earlier_revision() {
