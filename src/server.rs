@@ -228,6 +228,7 @@ pub(crate) async fn start_on(
         clients: Tls::load(config.client_tls.clone())?,
         peers: Tls::load(config.peer_tls.clone())?,
     };
+    stages::refuse_standby_beside_etcd(&config, &server_tls.peers).await?;
     let tokens = match config.auth.tokens.clone() {
         TokenConfig::Simple { ttl } => Tokens::Simple { ttl },
         TokenConfig::Jwt(jwt) => Tokens::Jwt(Arc::new(Jwt::load(jwt)?)),

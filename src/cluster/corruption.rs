@@ -39,8 +39,8 @@ pub(crate) use tables::TableSums;
 /// cluster, runs if `--corrupt-check-time` is not set.
 const MIXED_INTERVAL: Duration = Duration::from_secs(60);
 /// Largest store that is hashed every minute by default, in a mixed etcd/Decklog cluster or by a permanent learner.
-/// etcd applies no writes while it hashes, so larger stores are compared only by their compaction hashes, unless
-/// `--corrupt-check-time` is set.
+/// Hashing reads all data, and etcd applies no writes meanwhile. Larger stores are therefore compared only at startup
+/// and by their compaction hashes, unless `--corrupt-check-time` is set.
 const MAX_MIXED_BYTES: u64 = 16 << 20;
 const AUTHENTICATION_POLL: Duration = Duration::from_secs(1);
 /// The member ID in a CORRUPT alarm if no majority shows which member is wrong, as in etcd.
@@ -95,7 +95,7 @@ impl CorruptionChecks {
         for (gate, is_on) in [("InitialCorruptCheck", at_start), ("CompactHashCheck", after_compactions)] {
             self.metrics.features.with_label_values(&[gate, "ALPHA"]).set(is_on.into());
         }
-        if self.checks_at_startup()
+        if (at_start || self.checks_itself())
             && let Err(differs) = self.check(CheckTrigger::Startup, || may_serve.notify_one()).await
         {
             return differs;
@@ -106,16 +106,6 @@ impl CorruptionChecks {
             differs = self.check_after_authentication() => differs,
             differs = self.check_compactions() => differs,
         }
-    }
-
-    fn checks_at_startup(&self) -> bool {
-        if self.is_standby() && self.is_mixed() && !self.is_small() {
-            tracing::info!(
-                "skipping the hash check at startup, because etcd would pause its writes to hash a large store"
-            );
-            return false;
-        }
-        self.config.at_start || self.checks_itself()
     }
 
     async fn check_periodically(&self) -> DataDiffers {

@@ -55,7 +55,7 @@ use crate::telemetry::metrics::Metrics;
 use crate::wire::peer as pb;
 
 pub(crate) use callers::add_caller_urls;
-pub(crate) use etcd::{DECKLOG_HEADER, is_etcd_route};
+pub(crate) use etcd::{DECKLOG_HEADER, fetch_members as fetch_etcd_members, is_etcd_route};
 pub(crate) use foreign::CLOSED_AFTER_TLS;
 pub use frames::PREFACE;
 use link::Link;

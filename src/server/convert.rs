@@ -16,7 +16,7 @@ use crate::pipeline::apply::{self, EtcdSettings};
 use crate::state::etcd_files::{self, DirectoryError, EtcdWal};
 use crate::state::mvcc::{self, HashKv};
 use crate::state::snapshot;
-use crate::storage::datadir::{self, Exchange, ServerKind, V2DataMark};
+use crate::storage::datadir::{self, Exchange, ServerKind};
 use crate::storage::{self, EtcdVersions};
 
 /// The interval between progress messages during a long step.
@@ -119,7 +119,6 @@ pub(super) fn etcd_settings(config: &Config, store: &Path) -> EtcdSettings {
         versions: Some(EtcdVersions::next_to(store)),
         min_lease_ttl: config.raft.min_lease_ttl(),
         max_learners: Some(config.member.max_learners),
-        v2_data: config.member.is_standby.then(|| V2DataMark::of(&config.data_dir)),
     }
 }
 

@@ -15,15 +15,11 @@ use crate::telemetry::logging;
 
 /// Long enough for the tokio runtime to deliver a signal that has already arrived.
 const SIGNAL_DELIVERY_TIME: Duration = Duration::from_millis(10);
-/// Appended on a standby (a permanent learner) to any error that recommends `--rejoin`, because that flag needs a
-/// leader that runs Decklog.
-const REATTACH_STANDBY: &str = ". If the voters run etcd, --rejoin does not work: detach and reattach this standby \
-                                instead (docs/standby-etcd.md#detach-the-standby)";
 
 /// Runs the server until a signal or an error stops it. Prints the error, if there is one.
 #[must_use]
 pub fn run(config: Config) -> ExitCode {
-    let (has_other_log_outputs, is_standby) = (config.log.has_other_outputs(), config.member.is_standby);
+    let has_other_log_outputs = config.log.has_other_outputs();
     match serve(config) {
         Ok(()) => {
             logging::finish();
@@ -31,10 +27,7 @@ pub fn run(config: Config) -> ExitCode {
         }
         Err(error) => {
             logging::silence_other_threads();
-            let mut error = with_remedy(&*error);
-            if is_standby && error.contains("--rejoin") {
-                error += REATTACH_STANDBY;
-            }
+            let error = with_remedy(&*error);
             // The exit reason is always printed on stderr, so log it only if the log output also goes elsewhere.
             if has_other_log_outputs {
                 tracing::error!(%error, "decklog cannot continue");

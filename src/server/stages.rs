@@ -10,6 +10,7 @@ mod services;
 mod serving_state;
 mod standby;
 mod standby_faults;
+mod standby_refusal;
 mod threads;
 
 use std::collections::BTreeSet;
@@ -68,6 +69,7 @@ use standby_faults::StandbyFaults;
 use threads::StageThreads;
 
 pub(super) use root_user::check_root_password_file;
+pub(super) use standby_refusal::refuse_standby_beside_etcd;
 
 /// The running stages, before the server accepts clients.
 pub struct Stages {

@@ -27,7 +27,7 @@ pub(crate) use hash::hash_kv;
 pub use restore::Restore;
 pub use status::{SnapshotStatus, check_digest};
 pub(crate) use status::{check_digest_with_progress, checked_digest};
-pub(crate) use v2_store::{has_v2_keys, members_in_v2_store, snapshot_metadata, v2_store};
+pub(crate) use v2_store::{members_in_v2_store, snapshot_metadata, v2_store};
 pub(crate) use wal::EtcdWal;
 
 /// An error in reading or writing one of etcd's files.

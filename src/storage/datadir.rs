@@ -14,7 +14,6 @@ mod nearby;
 mod ownership;
 mod restoring;
 mod unopened;
-mod v2_data;
 mod votes;
 
 use std::fs;
@@ -47,7 +46,6 @@ pub(crate) use restoring::RestoreMark;
 pub(crate) use unopened::{
     UnopenedDir, lacks_wal, read_startup_state, set_aside_dirs, space_for_member, write_startup_state,
 };
-pub(crate) use v2_data::V2DataMark;
 pub(crate) use votes::VoteFile;
 
 /// The format number of a new data directory. Data that requires Decklog's compatibility level N (`RELEASE` in

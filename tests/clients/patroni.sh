@@ -14,8 +14,7 @@
 #
 # The other stories move nothing. They have three voters, and one member at a round trip of 100 ms:
 #
-#   standby-etcd      a standby freezes and its disk fills, also during a snapshot; DECKLOG_ETCD is the path of any etcd
-#   standby-decklog   the same beside voters of Decklog
+#   standby           a standby freezes and its disk fills, also during a snapshot
 #   avoid-leading     the distant voter has --avoid-leading, and all restart in turn
 #
 # Needs root, because PostgreSQL must run as another user. All servers listen on loopback, or in their own network.
@@ -28,12 +27,12 @@ ttl=30
 
 [[ $(id -u) == 0 ]] || skip "Patroni through a move: root is required"
 case $story in
-  '') for story in paused jwt recent gateway standby-etcd standby-decklog avoid-leading; do "$0" "$binary" "$story"; done; exit ;;
-  paused | jwt | recent | gateway | standby-etcd | standby-decklog | avoid-leading) ;;
+  '') for story in paused jwt recent gateway standby avoid-leading; do "$0" "$binary" "$story"; done; exit ;;
+  paused | jwt | recent | gateway | standby | avoid-leading) ;;
   *) echo "patroni.sh: there is no story '$story'" >&2; exit 2 ;;
 esac
 "$root/tests/support/fetch.sh" basics etcd patroni-system
-if [[ $story == standby-* || $story == avoid-leading ]]; then exec "$root/tests/clients/patroni/two_sites.sh" "$binary" "$story"; fi
+if [[ $story == standby || $story == avoid-leading ]]; then exec "$root/tests/clients/patroni/two_sites.sh" "$binary" "$story"; fi
 # shellcheck source=tests/clients/postgres.sh
 . "$root/tests/clients/postgres.sh"
 

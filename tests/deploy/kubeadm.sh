@@ -7,7 +7,6 @@
 #   tests/deploy/kubeadm.sh BINARY chart STORY...   some of those in tests/deploy/kubeadm/chart
 #   tests/deploy/kubeadm.sh BINARY members      after the first: two nodes join, one member is upgraded, and one node leaves
 #   tests/deploy/kubeadm.sh BINARY move NODES   1 or 3 nodes begin with real etcd, and move to Decklog and back
-#   tests/deploy/kubeadm.sh BINARY standby      one node keeps real etcd, and a standby restores a deleted namespace
 #   tests/deploy/kubeadm.sh BINARY follow       three nodes keep real etcd; a namespace and etcd are restored from static pods' backup
 #
 # Needs root and a Docker engine with containerd, ctr and runc. All images are built here, so nothing is pulled.
@@ -27,8 +26,8 @@ case "${1:+BINARY} ${*:2}" in
   'BINARY chart '*) stories=(chart) chart_stories=("${@:3}") ;;
   'BINARY members') stories=(init members) ;;
   'BINARY move '[13]) stories=(move) ;;
-  'BINARY standby' | 'BINARY follow') stories=("$2") ;;
-  *) echo "usage: tests/deploy/kubeadm.sh BINARY [chart [all | STORY...] | members | move 1 | move 3 | standby | follow]" >&2; exit 2 ;;
+  'BINARY follow') stories=(follow) ;;
+  *) echo "usage: tests/deploy/kubeadm.sh BINARY [chart [all | STORY...] | members | move 1 | move 3 | follow]" >&2; exit 2 ;;
 esac
 binary=$(realpath "$1")
 

@@ -6,7 +6,6 @@
 
 near=192.0.2.1 far=192.0.2.2
 voters=(one two three) client_tls=() member_tls=()
-etcd=$(realpath --canonicalize-missing "${DECKLOG_ETCD:-$DECKLOG_PEERS/bin/etcd}")
 
 # Runs the script again with its own network and mounts. Nothing can be fetched from there.
 enter_namespaces() { # enter_namespaces ARGUMENT...
@@ -66,7 +65,7 @@ put_keys() { # put_keys COUNT VALUE_BYTES [FLAG...]
   check_load keys.json
 }
 
-# etcd accepts a member only after its voters have been connected for five seconds.
+# The cluster accepts a member only after its voters have been connected for five seconds.
 add_standby() {
   local name
   await one ctl one member add standby --learner --peer-urls "${peer_url[standby]}"

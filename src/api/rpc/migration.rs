@@ -42,6 +42,12 @@ impl Move for ClusterService {
         if !mixed.is_empty() && self.members.now().downgrade().is_some() {
             return Err(Status::failed_precondition("decklog: a downgrade is enabled; cancel it first"));
         }
+        let standby = self.members.list().into_iter().find(pb::Member::is_standby);
+        if let Some(pb::Member { id, name, .. }) = standby.filter(|_| !mixed.is_empty()) {
+            return Err(Status::failed_precondition(format!(
+                "decklog: the standby {name} cannot run beside etcd: stop it, and run etcdctl member remove {id:x}"
+            )));
+        }
         self.leader.peers.check_all_run_decklog(&self.consensus)?;
         self.leader
             .change(MemberChange { kind: Some(Change::Mixed(mixed)), ..MemberChange::default() })

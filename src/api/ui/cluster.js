@@ -81,10 +81,11 @@ async function standbyPage(error, signal) {
   const [own, move] = await Promise.all([call("maintenance/status", {}, signal), call("move/status", {}, signal)]);
   const cluster = { members: [], standbys: [], own, move, answers: {}, scrape };
   const seconds = scrape.sum("decklog_standby_lag_seconds") ?? 0;
-  const recovery = move.mixed ? "restore the backup: see docs/standby-etcd.md" : 'see "Fail over" in docs/standby.md';
   const isBehind = !own.leader || seconds > STANDBY_WARNING_SECONDS;
   const isDiverged = scrape.sum("decklog_standby_diverged");
-  const advice = isDiverged ? "Do not fail over to this standby." : `If they are permanently lost, ${recovery}.`;
+  const advice = isDiverged
+    ? "Do not fail over to this standby."
+    : 'If they are permanently lost, see "Fail over" in docs/standby.md.';
   const steps = `Check that the voters are running and reachable. ${advice}`;
   const problems = [
     isDiverged && `This standby ${DIVERGED}`,
@@ -176,9 +177,8 @@ function quota({ own, move, scrape }) {
 }
 
 /** @param {Cluster} cluster */
-function backup({ standbys, move, scrape }) {
+function backup({ move, scrape }) {
   const seconds = scrape.sum("decklog_backup_unsaved_seconds");
-  if (!move && standbys.length) return tile("Backup", "–", "see the standby's own console");
   if (seconds === undefined) return tile("Backup", "–", move ? "unknown" : "etcd has no continuous backup");
   if (!seconds && !scrape.sum("decklog_backup_enabled")) return tile("Backup", "–", "the members write none");
   const age = h(

@@ -10,7 +10,6 @@
 //! the raft log can tell it that authentication is disabled again. Raft treats the suppressed messages as lost, which
 //! is safe.
 
-mod append_order;
 mod bodies;
 mod calls;
 mod client;
@@ -19,7 +18,6 @@ mod frames;
 mod messages;
 mod routes;
 mod session;
-mod snapshot_pause;
 mod snapshots;
 
 use std::collections::BTreeMap;
@@ -36,19 +34,18 @@ use super::queue::PushResult;
 use crate::base::ids::MemberId;
 use crate::base::version::{etcd_cannot_mix, etcd_cluster_version};
 use crate::cluster::leader::LastConfirmation;
-use crate::pipeline::consensus::{Handle, MessageType, adapt_for_etcd};
+use crate::pipeline::consensus::{MessageType, adapt_for_etcd};
 use crate::storage::EtcdVersions;
-use crate::storage::datadir::{DataDir, V2DataMark};
+use crate::storage::datadir::DataDir;
 use crate::wire::peer as pb;
 
 use bodies::RequestBudget;
-pub(super) use calls::fetch_members;
+pub(crate) use calls::fetch_members;
 use client::ReportedVersions;
 pub(super) use client::version_at;
 pub(super) use frames::fuzz;
 pub(crate) use routes::{DECKLOG_HEADER, is_etcd_route};
 use session::Session;
-use snapshot_pause::SnapshotPause;
 
 const AUTHENTICATION_IS_ON: &str = "etcd cannot mix with Decklog: authentication is on; disable it on the leader, \
                                     or convert all members to the same binary";
@@ -67,13 +64,7 @@ pub(super) struct EtcdMembers {
     has_joined: bool,
     /// Path of the file that holds a snapshot from etcd until it is converted.
     snapshot_file: PathBuf,
-    /// Back-off after a failed snapshot from etcd. Only a standby (a permanent learner) uses it.
-    snapshot_pause: SnapshotPause,
     versions: EtcdVersions,
-    v2_data: V2DataMark,
-    /// The last member whose etcd version was rejected, and why it was rejected. Behind a mutex, because each link has
-    /// its own task.
-    unsupported: Mutex<Option<(MemberId, String)>>,
     request_budget: RequestBudget,
     confirmation: LastConfirmation,
     /// When the rejection of an etcd member was last logged. Behind a mutex, because any thread may serve that member's
@@ -88,10 +79,7 @@ impl EtcdMembers {
             allows_untested: AtomicBool::new(false),
             has_joined: data_dir.initial().is_none(),
             snapshot_file: data_dir.store().with_file_name("received.db"),
-            snapshot_pause: SnapshotPause::default(),
             versions: EtcdVersions::next_to(&data_dir.store()),
-            v2_data: V2DataMark::of(data_dir.root()),
-            unsupported: Mutex::default(),
             request_budget: RequestBudget::new(),
             confirmation: LastConfirmation::default(),
             last_refusal: Mutex::default(),
@@ -108,35 +96,6 @@ impl Peers {
     /// Returns whether a member is connected and runs etcd.
     pub(crate) fn runs_etcd(&self, member: MemberId) -> bool {
         self.session(member).is_some()
-    }
-
-    /// Returns why this standby (a permanent learner) cannot replicate from the etcd members, and how to fix that.
-    /// Returns `None` if no obstacle is known.
-    pub(crate) fn unmet_etcd_requirement(&self, consensus: &Handle) -> Option<String> {
-        if self.only_follows_etcd() && !self.0.etcd.sessions.lock().is_empty() {
-            return Some(
-                "etcd has authentication enabled, which a standby does not support; disable authentication, or \
-                 detach the standby and back up with etcdctl snapshot save"
-                    .to_owned(),
-            );
-        }
-        let (member, why) = self.0.etcd.unsupported.lock().clone()?;
-        // The member may have been removed or converted to Decklog since its version was rejected.
-        let is_refused = self.0.links.lock().contains_key(&member)
-            && consensus.progress().connections.since(member).is_none();
-        is_refused.then(|| format!("member {:x} {why}", member.0))
-    }
-
-    /// Records whether an etcd member's version is supported, so that `unmet_etcd_requirement` can report an
-    /// unsupported one.
-    fn record_version_check(&self, member: MemberId, versions: &ReportedVersions) {
-        let (refusal, mut unsupported) = (self.version_refusal(versions), self.0.etcd.unsupported.lock());
-        unsupported.take_if(|(earlier, _)| *earlier == member);
-        if let Some(why) = refusal {
-            let remedy =
-                "detach the standby, upgrade all etcd members to one supported version, and reattach it";
-            *unsupported = Some((member, format!("runs etcd {}, but {why}; {remedy}", versions.server)));
-        }
     }
 
     /// Returns whether any peer may run etcd. A joining member assumes so until the leader's data tells it whether the
@@ -158,9 +117,6 @@ impl Peers {
         let count = messages.len();
         if self.only_follows_etcd() {
             messages.retain(|message| FROM_FOLLOWER.contains(&message.kind));
-        }
-        if self.0.etcd.snapshot_pause.is_active() {
-            messages.clear();
         }
         let is_complete = messages.len() == count;
         Some(session.push(messages).and(is_complete.then_some(()).ok_or_else(Vec::new)))

@@ -15,7 +15,7 @@ use crate::wire::peer as pb;
 /// How long a member keeps running after it has applied its own removal. Its peers may still need its last messages.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 /// Minimum time between two heartbeat responses from a standby (a permanent learner).
-pub(super) const STANDBY_RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
+const STANDBY_RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct Outbound {
     peers: Peers,

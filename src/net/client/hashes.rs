@@ -55,7 +55,7 @@ pub(crate) async fn comparable_hashes(members: &[&EtcdClient]) -> Result<Option<
 
 /// Returns the hash of a standby (a permanent learner) that is comparable with the `voter` hash, or its latest hash if
 /// `voter` is `None`. Standbys are queried after the voters, so that their lag can neither spoil the voters' comparison
-/// nor make etcd hash its data again.
+/// nor make them hash their data again.
 pub(crate) async fn standby_hash(standby: &EtcdClient, voter: Option<DataHash>) -> Option<DataHash> {
     let Some(voter) = voter else { return hash(standby, 0).await };
     let catch_up = async {

@@ -38,11 +38,6 @@ impl NotReady {
         Self::from_response(response.status(), &String::from_utf8_lossy(response.body()))
     }
 
-    /// Returns why the readiness check named `check` failed, if it is the first one that `/readyz` lists as failed.
-    pub(crate) fn reason_of(&self, check: &str) -> Option<&str> {
-        self.0.strip_prefix(check)?.strip_prefix(" failed: ")
-    }
-
     /// Extracts the failed checks from a `/readyz` response. Only lines that start with `[-]` count, so that a proxy's
     /// error page is not mistaken for a member's reason.
     fn from_response(status: StatusCode, body: &str) -> Option<Self> {

@@ -14,7 +14,6 @@ use crate::state::command::{
 use crate::state::lease::{MAX_TTL, MISSING_TTL};
 use crate::state::mvcc::TxnPath;
 use crate::storage::EtcdVersions;
-use crate::storage::datadir::V2DataMark;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::AlarmType::{Corrupt, Nospace};
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
@@ -32,8 +31,6 @@ pub(crate) struct EtcdSettings {
     /// This member's `--max-learners`. `None` if the member list is not needed, as in `decklog rescue`. Entries with an
     /// uncertain effect on the member list then do not stop `apply`.
     pub max_learners: Option<usize>,
-    /// The marker file that records writes to etcd's v2 API. Only a standby (a permanent learner) has one.
-    pub v2_data: Option<V2DataMark>,
 }
 
 #[derive(Default)]
@@ -75,16 +72,10 @@ impl Applier {
     }
 
     /// Handles an entry that may be a write to etcd's v2 store, which Decklog ignores. Logs a warning for the first
-    /// such write. Unless the write is a deletion, a standby (a permanent learner) also records in a marker file that
-    /// v2 data exists.
+    /// such write.
     pub(super) fn report_v2_write(&mut self, data: &bytes::Bytes) {
-        let Some(write) = command::etcd::v2_write(data).filter(|write| write.method != "SYNC") else {
-            return;
-        };
-        if let Some(mark) = self.etcd.settings.v2_data.as_ref().filter(|_| write.method != "DELETE") {
-            mark.set();
-        }
-        if !self.etcd.has_reported_v2 {
+        let is_write = command::etcd::v2_write(data).is_some_and(|write| write.method != "SYNC");
+        if is_write && !self.etcd.has_reported_v2 {
             self.etcd.has_reported_v2 = true;
             tracing::warn!(
                 "a client wrote to the v2 API of etcd; Decklog does not store this data, so it will be lost with \
@@ -144,7 +135,7 @@ impl Applier {
         {
             return Err(ambiguous(
                 "only etcd knows whether its user may access an empty range; let etcd apply the entry and stop \
-                 etcd cleanly, or replace this member. Mixed clusters and standbys require authentication to be off",
+                 etcd cleanly, or replace this member. Mixed clusters require authentication to be off",
             )
             .into());
         }

@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 
 use super::super::Error;
 use super::super::stop::StageExit;
-use super::{Stages, standby};
+use super::{Stages, standby, standby_refusal};
 use crate::cluster::corruption::CorruptionChecks;
 use crate::config::Config;
 use crate::storage::datadir::DivergedMark;
@@ -36,7 +36,11 @@ impl Stages {
         let (may_serve, (sender, mut errors)) = (Arc::new(Notify::new()), mpsc::channel(1));
         let (passed, marker) = (may_serve.clone(), DivergedMark::of(self.data_dir.root()));
         jobs.spawn(async move {
-            let reason = run_until_stop(&checks, marker, &may_serve).await;
+            let reason = tokio::select! {
+                biased;
+                refusal = standby_refusal::until_mixed(&checks.consensus) => refusal,
+                reason = run_until_stop(&checks, marker, &may_serve) => reason,
+            };
             // Ignore a failed send, which only means that the server is already shutting down.
             drop(sender.try_send(Error::Stage { stage: "this member", reason }));
         });

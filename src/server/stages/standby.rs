@@ -10,8 +10,7 @@ use crate::telemetry::metrics::Metrics;
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Measures the replication lag of a standby (a permanent learner) with a read barrier every second, until this member
-/// is a voter. It may be a voter from the start, or an etcd leader may promote it. A voter then publishes its client
-/// URLs.
+/// is a voter. A member that was added or promoted as a voter ignores `--standby`, and publishes its client URLs.
 pub(super) async fn run(consensus: Handle, metrics: Metrics, readiness: ReadinessCheck) {
     let (progress, mut ticks) = (consensus.progress(), ticks::every(CHECK_INTERVAL));
     while progress.is_standby() {

@@ -6,10 +6,8 @@ use std::time::{Duration, Instant};
 use super::Stages;
 use super::standby::CHECK_INTERVAL;
 use crate::base::ticks;
-use crate::cluster::peers::Peers;
 use crate::cluster::start::{StandbyFault, StartStatus, unix_millis};
 use crate::pipeline::consensus::Handle;
-use crate::storage::datadir::V2DataMark;
 use crate::telemetry::metrics::Metrics;
 
 /// How long writes may be missing from the backup before that counts as a fault. `decklog doctor` uses the same limit.
@@ -22,10 +20,8 @@ const RECENT_FAILURE_WINDOW: Duration = Duration::from_secs(10);
 
 pub(super) struct StandbyFaults {
     consensus: Handle,
-    peers: Peers,
     metrics: Metrics,
     status: StartStatus,
-    v2_data: V2DataMark,
     /// The last seen count of backup failures, and when that count last increased.
     failures: (u64, Option<Instant>),
 }
@@ -34,10 +30,8 @@ impl StandbyFaults {
     pub fn of(stages: &Stages) -> Self {
         Self {
             consensus: stages.consensus.clone(),
-            peers: stages.peers.clone(),
             metrics: stages.metrics.clone(),
             status: stages.status.clone(),
-            v2_data: V2DataMark::of(stages.data_dir.root()),
             failures: (0, None),
         }
     }
@@ -47,7 +41,7 @@ impl StandbyFaults {
     pub async fn run(mut self) {
         let mut ticks = ticks::every(CHECK_INTERVAL);
         while self.consensus.progress().is_standby() {
-            let (earlier, faults) = (self.status.standby_faults(), self.find().await);
+            let (earlier, faults) = (self.status.standby_faults(), self.find());
             for fault in faults.iter().filter(|fault| !earlier.contains(fault)) {
                 tracing::warn!(reason = fault.reason, "this standby is not ready");
             }
@@ -57,23 +51,15 @@ impl StandbyFaults {
         self.status.set_standby_faults(Vec::new());
     }
 
-    async fn find(&mut self) -> Vec<StandbyFault> {
+    fn find(&mut self) -> Vec<StandbyFault> {
         let progress = self.consensus.progress();
         // A standby (a permanent learner) whose data has diverged from the voters' also stops its backup, but
         // divergence has its own readiness check and remedy.
         if progress.standby.has_diverged() {
             return Vec::new();
         }
-        let mut faults = vec![("standby", self.peers.unmet_etcd_requirement(&self.consensus))];
-        if progress.mixed().is_some() && self.metrics.internal().backup_enabled.get() > 0 {
-            let marker = self.v2_data.clone();
-            let v2_data = tokio::task::spawn_blocking(move || marker.reason()).await.unwrap_or_default();
-            faults.extend([("standby", v2_data), ("backup", self.backup_fault())]);
-        }
-        faults
-            .into_iter()
-            .filter_map(|(check, reason)| Some(StandbyFault { check, reason: reason? }))
-            .collect()
+        let reason = progress.mixed().and_then(|_| self.backup_fault());
+        Vec::from_iter(reason.map(|reason| StandbyFault { check: "backup", reason }))
     }
 
     fn backup_fault(&mut self) -> Option<String> {

@@ -98,11 +98,6 @@ pub(crate) fn members_in_v2_store(data: &[u8]) -> Option<Membership> {
     serde_json::from_slice::<V2Store>(data).ok()?.members()
 }
 
-/// Checks whether the data of an etcd raft snapshot contains keys that clients wrote with the v2 API.
-pub(crate) fn has_v2_keys(data: &[u8]) -> bool {
-    serde_json::from_slice::<V2Store>(data).is_ok_and(|store| !store.user_keys().is_empty())
-}
-
 pub(super) fn snap_path(dir: &Path, position: LogPosition) -> PathBuf {
     dir.join(format!("{:016x}-{:016x}.snap", position.term.0, position.index.0))
 }

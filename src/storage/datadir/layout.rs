@@ -10,8 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use super::{
-    Error, IDENTITY, LOCK, LOG, STORE, diverged, full_path, io_error, known, lost_stores, replace_file,
-    v2_data, votes,
+    Error, IDENTITY, LOCK, LOG, STORE, diverged, full_path, io_error, known, lost_stores, replace_file, votes,
 };
 use crate::storage::check_writable;
 use crate::storage::disk::{fsync_dir, make_directory, make_private};
@@ -21,7 +20,7 @@ pub(super) const MEMBER: &str = "member";
 /// with the data.
 pub(super) const STARTUP_STATE: &str = "auto.json";
 /// Everything that a member keeps next to its WAL. A file has the suffix `.new` while it is being written.
-const MEMBER_FILES: [&str; 11] = [
+const MEMBER_FILES: [&str; 10] = [
     IDENTITY,
     LOCK,
     STORE,
@@ -29,7 +28,6 @@ const MEMBER_FILES: [&str; 11] = [
     STARTUP_STATE,
     votes::FILE,
     diverged::FILE,
-    v2_data::FILE,
     "backup.json",
     "backup.unsaved",
     "etcd-versions",

@@ -58,10 +58,6 @@ pub(super) fn unreachable(
                 .push(Finding::skipped("A standby does not accept logins.", "Add a voter to --endpoints."));
             return Some(());
         }
-        // This standby (a permanent learner) follows an etcd cluster that does not meet its requirements, which the
-        // `standby` check reports. An example is a cluster with authentication, because a standby cannot verify etcd's
-        // tokens.
-        Err(Failure::Call(_)) if server.unmet_requirement().is_some() => return None,
         Err(_) if waits_for_leader(server, cluster) || is_out_of_reach(server, cluster) => {
             return None;
         }
@@ -289,9 +285,8 @@ fn learner_limit_finding(cluster: &ClusterState) -> Option<Finding> {
     let is_in_sync = |server: &Server| {
         server.state().is_some() && !server.lacks_leader() && catch_up_index(server, cluster).is_none()
     };
-    let counts_towards_limit = |member: &&pb::Member| match member.is_standby() {
-        true => cluster.serving().filter_map(Server::state).any(|state| state.is_mixed),
-        false => member.is_learner && cluster.server_of(member.id).is_some_and(is_in_sync),
+    let counts_towards_limit = |member: &&pb::Member| {
+        member.is_learner && !member.is_standby() && cluster.server_of(member.id).is_some_and(is_in_sync)
     };
     let learners: Vec<_> = cluster.members.values().filter(counts_towards_limit).collect();
     let text = format!(
@@ -299,15 +294,10 @@ fn learner_limit_finding(cluster: &ClusterState) -> Option<Finding> {
          rejoin.",
         joined(learners.iter().map(|learner| name_of(learner)))
     );
-    let remedy = match learners.first()? {
-        first if first.is_standby() => {
-            "Run `decklog move finish`. Standbys then no longer count towards the limit.".to_owned()
-        }
-        first => format!(
-            "Run `etcdctl member promote {:x}`. To keep it as a learner, raise --max-learners on all members.",
-            first.id
-        ),
-    };
+    let remedy = format!(
+        "Run `etcdctl member promote {:x}`. To keep it as a learner, raise --max-learners on all members.",
+        learners.first()?.id
+    );
     (cluster.voters().count() >= 3 && learners.len() as f64 >= limit).then(|| Finding::warning(text, remedy))
 }
 

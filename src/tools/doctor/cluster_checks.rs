@@ -194,12 +194,10 @@ fn names_by_hash(cluster: &ClusterState) -> BTreeMap<String, BTreeSet<String>> {
     names_by(cluster, |server| Some(format!("hash {}", hashes?.get(&server.url)?.value)))
 }
 
-/// Groups the member names by server and version, such as "etcd 3.5.21". If any member runs etcd, standbys (permanent
-/// learners) are omitted, because a Decklog standby of an etcd cluster does not indicate an unfinished migration.
+/// Groups the member names by server and version, such as "etcd 3.5.21".
 fn names_by_version(cluster: &ClusterState) -> BTreeMap<String, BTreeSet<String>> {
-    let has_etcd = cluster.servers.iter().any(Server::is_etcd);
     names_by(cluster, |server| {
-        let (name, version) = server.name_and_version().filter(|_| !(has_etcd && server.is_standby()))?;
+        let (name, version) = server.name_and_version()?;
         Some(format!("{name} {version}"))
     })
 }

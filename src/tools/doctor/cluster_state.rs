@@ -103,12 +103,6 @@ impl Server {
         StandbyHealth::from_metrics(self.metrics()?)
     }
 
-    /// If this server is a standby (a permanent learner) of an etcd cluster that does not meet the requirements for
-    /// one, returns the reason that `/readyz` gives.
-    pub fn unmet_requirement(&self) -> Option<&str> {
-        self.last.not_ready.as_ref()?.reason_of("standby")
-    }
-
     pub fn lacks_leader(&self) -> bool {
         match self.state() {
             Some(state) => state.read.is_err() && state.status.leader == 0,

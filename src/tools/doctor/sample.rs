@@ -31,8 +31,7 @@ pub(super) struct Sample {
     pub taken: Instant,
     pub state: Result<MemberState, Failure>,
     pub metrics: Option<Scrape>,
-    /// The failed checks from `/readyz`. Fetched only if the metrics show that the member has no leader or is a standby
-    /// (a permanent learner).
+    /// The failed checks from `/readyz`. Fetched only if the metrics show that the member has no leader.
     pub not_ready: Option<NotReady>,
     /// When the TLS certificate that the server presented expires.
     pub certificate_expiry: Option<SystemTime>,
@@ -44,8 +43,6 @@ pub(super) struct MemberState {
     pub status: pb::StatusResponse,
     /// The member's Decklog version, or `None` if it runs etcd.
     pub decklog_version: Option<String>,
-    /// Whether the member runs Decklog in a mixed cluster, which allows etcd members.
-    pub is_mixed: bool,
     /// The server's member list. Empty if the server refuses to return it, as a learner does.
     pub members: Vec<pb::Member>,
     /// The prefix quotas and their usage. Fetched only from a Decklog member that served the linearizable read.
@@ -139,8 +136,8 @@ impl Probe {
         })
     }
 
-    /// Fetches `/metrics`, and also `/readyz` if the member is a standby (a permanent learner) or has no leader.
-    /// Neither page requires a login, which would fail on such a member.
+    /// Fetches `/metrics`, and also `/readyz` if the member has no leader. Neither page requires a login, which would
+    /// fail on such a member.
     async fn fetch_http_pages(
         &self,
         options: &ChannelOptions,
@@ -148,10 +145,8 @@ impl Probe {
     ) -> (io::Result<Option<Scrape>>, Option<NotReady>) {
         let metrics =
             with_deadline(deadline, self.get(options, "/metrics")).await.map(|text| Scrape::parse(&text));
-        let may_explain = |metrics: &Scrape| {
-            metrics.sum("etcd_server_has_leader") == Some(0.0) || metrics.sum("decklog_standby") > Some(0.0)
-        };
-        if !matches!(&metrics, Ok(Some(metrics)) if may_explain(metrics)) {
+        let lacks_leader = |metrics: &Scrape| metrics.sum("etcd_server_has_leader") == Some(0.0);
+        if !matches!(&metrics, Ok(Some(metrics)) if lacks_leader(metrics)) {
             return (metrics, None);
         }
         (metrics, timeout_at(deadline, NotReady::query(&self.target, options.tls())).await.ok().flatten())
@@ -202,12 +197,10 @@ async fn query_state(client: &EtcdClient, deadline: Instant) -> Result<MemberSta
     let limited = || client.with_timeout(Some(deadline.saturating_duration_since(Instant::now())));
     let MemberResponse { status, decklog, .. } =
         limited().run_with_timeout(MemberResponse::fetch(limited())).await?;
-    let is_mixed = decklog.as_ref().is_some_and(|response| !response.mixed.is_empty());
     let decklog_version = decklog.map(|response| response.decklog_version);
     let mut state = MemberState {
         status,
         decklog_version,
-        is_mixed,
         members: Vec::new(),
         quotas: None,
         read: Err("it is a learner".to_owned()),

@@ -4,7 +4,6 @@
 
 use super::cluster_state::{ClusterState, Server, name_of};
 use super::report::Finding;
-use super::sample::Failure;
 use crate::tools::standby::DIVERGED_REMEDY;
 
 /// The most that a standby (a permanent learner) may lag. It equals the threshold of the alert in `deploy/alerts.yaml`.
@@ -31,15 +30,6 @@ pub(super) fn check(server: &Server, cluster: &ClusterState, findings: &mut Vec<
     if !server.is_standby() {
         return Some(());
     }
-    if let Some(reason) = server.unmet_requirement() {
-        // If the standby is not serving, the `unreachable` check already says which requirement for standbys the
-        // cluster fails to meet.
-        if !matches!(server.last.state, Err(Failure::NotServing(_))) {
-            let text = format!("The standby cannot back up the cluster completely: {reason}.");
-            findings.push(Finding::problem(text, "See \"Requirements\" in docs/standby-etcd.md."));
-        }
-        return Some(());
-    }
     let health = server.standby_health();
     if health.is_some_and(|health| health.has_diverged) {
         let text =
@@ -58,10 +48,6 @@ pub(super) fn check(server: &Server, cluster: &ClusterState, findings: &mut Vec<
         let remedy = match cluster.has_quorum() {
             true => "Check its disk, CPU and connection to the leader.",
             false if health?.has_diverged => "Check the voters. Do not fail over to this standby.",
-            false if server.state().is_some_and(|state| state.is_mixed) => {
-                "Check the voters. If they are permanently lost, restore the backup: see \
-                 docs/standby-etcd.md."
-            }
             false => "Check the voters. If they are permanently lost, see \"Fail over\" in docs/standby.md.",
         };
         // If no voter responded, the standby's lag may be the only sign of an outage, so it is a problem and not just a

@@ -17,7 +17,6 @@ fn server(metrics: [&str; 2]) -> Server {
         state: Ok(MemberState {
             status: Default::default(),
             decklog_version: None,
-            is_mixed: false,
             members: Vec::new(),
             quotas: None,
             read: Ok(()),

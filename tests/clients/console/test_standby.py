@@ -1,9 +1,11 @@
 """The page "Cluster" with a standby, and without a quorum."""
 
 import re
+import shutil
+import signal
 from typing import cast
 
-from members import DECKLOG, ETCD, Member, until
+from members import DECKLOG, ETCD, Member, fetch, until
 
 from .browser import PageTest
 
@@ -15,6 +17,11 @@ class StandbyPage(PageTest):
     def start_again(self, member: Member) -> None:
         self.machine.start(member.name, *cast(list[str], self.machine.processes[member.name].args))
 
+    def start_and_put(self, member: Member, key: str) -> None:
+        self.start_again(member)
+        self.machine.wait_for_line(member.name, "ready to serve client requests")
+        member.put(key, "value")
+
     def test_a_dead_standby_lags_and_leaves_the_cluster_healthy(self) -> None:
         voter = self.machine.member()
         self.machine.standby("d", [voter])
@@ -25,8 +32,8 @@ class StandbyPage(PageTest):
         self.see_row(r"standby unreachable .* 1 entry$")
         self.see("Healthy 1 of 1 member, no alarms standby d is unreachable", ".tile")
 
-    def test_a_standby_beside_etcd_is_no_move_and_outlives_its_voter(self) -> None:
-        (voter,) = self.machine.cluster("a", program=ETCD)
+    def test_a_standby_outlives_its_voter(self) -> None:
+        (voter,) = self.machine.cluster("a")
         standby = self.machine.standby("d", [voter], "--enable-ui")
         self.driver.get(self.machine.ui(voter))
         self.see("No details for d: a standby does not advertise a client URL", ".note")
@@ -36,21 +43,24 @@ class StandbyPage(PageTest):
         # Without its voter, each refresh spends this timeout on the member list.
         self.driver.get(self.machine.ui(standby, f"--endpoints={voter.url}", timeout="5s"))
         self.see_row(r"standby up Decklog .* 0 entries, [\d.]+ m?s$")
-        self.see("Migration None", ".tile")
         self.machine.kill("a")
-        self.see("If they are permanently lost, restore the backup", ".problem")
+        self.see('If they are permanently lost, see "Fail over"', ".problem")
 
     def test_a_diverged_standby_is_shown(self) -> None:
-        (voter,) = self.machine.cluster("a", program=ETCD)
-        voter.put("key", "first value")
+        (voter,) = self.machine.cluster("a")
         standby = self.machine.standby("d", [voter], "--enable-ui", "--corrupt-check-time=1s")
-        # A defragmentation commits etcd's database, which has no checksums of values.
-        voter.ctl("defrag")
+        data, copy = self.machine.folder / "a", self.machine.folder / "copy"
         self.machine.kill("a")
-        database = self.machine.folder / "a/member/snap/db"
-        database.write_bytes(database.read_bytes().replace(b"first value", b"other value"))
-        self.start_again(voter)
-        self.machine.wait_for_line("a", "ready to serve client requests")
+        shutil.copytree(data, copy, symlinks=True)
+        self.start_and_put(voter, "abandoned")
+        until("ready standby", lambda: fetch(f"{standby.url}/readyz").status == 200)
+        # The reverted voter reuses the term and index of the abandoned write, so only the hashes differ.
+        self.machine.processes["d"].send_signal(signal.SIGSTOP)
+        self.machine.kill("a")
+        shutil.rmtree(data)
+        copy.rename(data)
+        self.start_and_put(voter, "new")
+        self.machine.processes["d"].send_signal(signal.SIGCONT)
         self.driver.get(self.machine.ui(voter, f"--endpoints={standby.url}"))
         self.see("standby diverged", "tr")
         self.see("Standby d has diverged", ".problem")
@@ -62,11 +72,11 @@ class StandbyPage(PageTest):
         self.assertNotIn("permanently lost", " ".join(self.texts(".problem")))
 
     def test_a_lost_quorum_gets_a_next_step(self) -> None:
-        for program, names in ((DECKLOG, "abcd"), (ETCD, "efgh")):
+        for program, names in ((DECKLOG, "abcd"), (ETCD, "efg")):
             flags = ("--election-timeout=2000", "--strict-reconfig-check=false")
             voters = self.machine.cluster(names[:3], *flags, program=program)
-            standby = self.machine.standby(names[3], voters)
-            self.driver.get(self.machine.ui(voters[0], f"--endpoints={standby.url}"))
+            standbys = [self.machine.standby(names[3], voters)] if program == DECKLOG else []
+            self.driver.get(self.machine.ui(voters[0], *(f"--endpoints={standby.url}" for standby in standbys)))
             self.see("Healthy 3 of 3 members", ".tile")
             for name in names[1:3]:
                 self.machine.kill(name)

@@ -79,7 +79,7 @@ check_client() {
   say "$story: $(jq --raw-output '"none of \(.operations) requests failed; the slowest took \(.latency_us.max / 1000 | round) ms"' client.json)"
 }
 
-# etcd keeps 5,000 entries before its last snapshot. An entry of Decklog has up to one write of each client.
+# An entry has up to one write of each client.
 leave_standby_behind() {
   stop_cleanly standby
   put_keys 7000 3000 --clients 20
@@ -116,13 +116,12 @@ survives() { # survives FAULT MAX_SNAPSHOTS
 
 hash_at() { ctl "$1" endpoint hashkv --rev "$2" -w json | jq --exit-status '.[0].HashKV.hash'; } # hash_at NAME REVISION
 
-standby_story() { # standby_story COMMAND...: that of the voters
+standby_story() {
   local term revision hash
   prepare_sites
   mount_disk 768
-  say "$story: the voters run $("$1" --version | sed -n 1,2p | paste --serial --delimiters ' ')"
-  # With this timeout, a busy machine causes no election.
-  start_cluster "${voters[*]}" "$@" "${member_tls[@]}" --election-timeout 5000
+  # With this timeout, a busy machine causes no election. The voters' logs are short, so that a standby soon needs a snapshot.
+  start_cluster "${voters[*]}" "$binary" --snapshot-catchup-entries 100 "${member_tls[@]}" --election-timeout 5000
   add_standby
   start_standby
   await_standby
@@ -130,10 +129,9 @@ standby_story() { # standby_story COMMAND...: that of the voters
   start_client
   term=$(status_field one RaftTerm)
 
-  # etcd keeps its whole log for 30 s after a snapshot, so the faults that need one do not follow each other.
   survives frozen 1
   survives frozen_in_snapshot 2
-  # The pause after a failed snapshot doubles, from 5 s beside etcd and from 1 s beside Decklog. Without it, there are dozens.
+  # The pause after a failed snapshot doubles, from 1 s. Without it, there are dozens.
   survives full 8
   survives full_in_snapshot 8
 
@@ -184,10 +182,8 @@ avoid_leading_story() {
   say "$story: the database has stayed primary, with the same lease"
 }
 
-# These flags shorten the voters' logs, so that a standby soon needs a snapshot.
 case $story in
-  standby-etcd) standby_story "$etcd" --snapshot-count 1000 ;;
-  standby-decklog) standby_story "$binary" --snapshot-catchup-entries 100 ;;
+  standby) standby_story ;;
   avoid-leading) avoid_leading_story ;;
   *) die "there is no story '$story'" ;;
 esac

@@ -80,9 +80,9 @@ check_colour() { # check_colour VALUE [HOST...]: each of these members has it
   done
 }
 
-wait_for_backup() { # wait_for_backup [HOST]
+wait_for_backup() {
   client 'etcdctl get any -w fields' '..."Revision" : <SAVED>...'
-  run "${1:-a}" "decklog restore --from $backup $with_key --revision <SAVED> --dry-run" "...Found:  revision ${values[SAVED]} ..."
+  run a "decklog restore --from $backup $with_key --revision <SAVED> --dry-run" "...Found:  revision ${values[SAVED]} ..."
 }
 
 set_on() { run "$1" "echo $2 >>/etc/decklog/member.env && systemctl restart decklog"; } # set_on HOSTS SETTING
@@ -171,4 +171,18 @@ one_ca_cluster() {
 check_sandbox() { # check_sandbox USER_ID [UNIT]
   run a 'cd "/proc/$(systemctl show --value --property MainPID '"${2:-decklog}"')" &&
     grep -E "^(Uid|Seccomp):" status && test ! -w root/etc && test ! -e root/root/decklog' $'Uid:\t'"$1"$'...\nSeccomp:\t2'
+}
+
+# One member of etcd, which requires certificates from one CA on both ports.
+etcd_with_kubeadm_ca() {
+  local pki=/etc/kubernetes/pki/etcd
+  follow production '1. Create the certificate authorities'
+  run a "mkdir -p $pki /etc/default /var/lib/etcd && useradd --system etcd"
+  run '' ". ./issue.sh && issue ca a member IP:10.0.0.1 && issue ca client client && scp ca.* a/* a:$pki" ...
+  run '' 'echo export ETCDCTL_{ENDPOINTS=https://10.0.0.1:2379,CACERT=ca.crt,CERT=client/client.crt,KEY=client/client.key} >client/env'
+  printf '%s\n' ETCD_{LISTEN,ADVERTISE}_CLIENT_URLS=https://10.0.0.1:2379 ETCD_{LISTEN,INITIAL_ADVERTISE}_PEER_URLS=https://10.0.0.1:2380 \
+    ETCD_{,PEER_}{CERT_FILE=$pki/member.crt,KEY_FILE=$pki/member.key,TRUSTED_CA_FILE=$pki/ca.crt} >"$hosts_folder/a/etc/default/etcd"
+  cp "$root/tests/manual/recipes/etcd.service" "$hosts_folder/a/usr/lib/systemd/system"
+  run a "chown -R etcd $pki /var/lib/etcd && systemctl start etcd"
+  paint blue
 }

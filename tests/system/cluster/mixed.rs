@@ -6,6 +6,7 @@ mod authentication;
 mod comparisons;
 mod downgrades;
 mod keys_only;
+mod learners;
 mod limits;
 mod membership;
 mod oldest;

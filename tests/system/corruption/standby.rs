@@ -3,36 +3,11 @@
 use std::time::Duration;
 
 use super::*;
-use crate::cluster::standby::{add_standby, probe, start_voters, write_many};
-use crate::support::peers::peer_or_skip;
+use crate::cluster::backup::Backup;
+use crate::cluster::standby::{add_standby, probe, revert_unnoticed, write_many};
 use crate::support::until::wait_for_within;
 
 const DIVERGED: &str = "decklog_standby_diverged";
-const ETCD_HASHES: &str = "etcd_mvcc_hash_rev_duration_seconds_count";
-const VALUES: [&str; 2] = ["the first value", "the other value"];
-
-/// Restarts the etcd voters with their initial corruption check enabled, after replacing `VALUES[0]` with `VALUES[1]`
-/// in their database files. bbolt does not checksum values, so the voters accept the change, and a standby then differs
-/// from all of them.
-async fn restart_with_other_value(voters: Vec<Server>) -> Vec<Server> {
-    let mut launches = Vec::new();
-    for voter in voters {
-        let is_old = http_client::get(voter.launch.client_port, "/version").body.contains("\"3.5.");
-        // A defragmentation commits the database, so the WAL does not bring the value back.
-        doctor::ctl(&voter.launch.client_url(), "defrag").await;
-        let launch = voter.kill();
-        let script = format!("s/{}/{}/g", VALUES[0], VALUES[1]);
-        run(Command::new("sed")
-            .env("LC_ALL", "C")
-            .args(["-i", &script])
-            .arg(launch.data_dir().join("member/snap/db")));
-        launches.push(with_flag(
-            &launch,
-            if is_old { "--experimental-initial-corrupt-check=true" } else { STARTUP_CHECK },
-        ));
-    }
-    start_all(&launches).await
-}
 
 async fn check_is_out_of_service(standby: &Server) {
     until("the standby finds its difference", async || standby.metric(DIVERGED) == 1.0).await;
@@ -48,79 +23,46 @@ async fn check_is_out_of_service(standby: &Server) {
     );
 }
 
-async fn check_with_etcd_voters(count: usize) {
-    let Some(etcd) = peer_or_skip("a wrong standby beside etcd", "etcd") else { return };
-    let (voters, _certificates) = start_voters(&etcd, count, &[]).await;
-    put(&voters[0], "b", VALUES[0]).await.expect("the key is put");
-    let mut standby =
-        Server::launch(add_standby(&voters[0], &["--corrupt-check-time=500ms", "--backup-to=backup"]).await)
-            .await;
-    assert!(standby.wait_for_log("wrote a full backup").await);
-    assert_eq!(standby.metric(DIVERGED), 0.0);
+/// Starts a voter with more data than a standby hashes every minute, and a standby with these flags. Then makes their
+/// data differ.
+async fn large_diverged_standby(flags: &[&str]) -> (Server, Server) {
+    let voter = Server::start(decklog_program(), &[]).await;
+    write_many(&voter, 20, 1 << 20).await;
+    let standby = Server::launch(add_standby(&voter, flags).await).await;
+    (revert_unnoticed(voter, &standby).await, standby)
+}
 
-    let mut voters = restart_with_other_value(voters).await;
+#[tokio::test]
+async fn a_large_standby_of_a_reverted_voter_stops_its_backup_at_startup() {
+    let backup = Backup::in_dir();
+    let (voter, standby) = large_diverged_standby(&[&format!("--backup-to={}", backup.url)]).await;
+    backup.wait_until_saved(1, put(&voter, "early", "write").await.expect("the key is put")).await;
+    let standby = Server::launch(standby.stop().await).await;
     check_is_out_of_service(&standby).await;
-    for _ in 0..count {
-        let restarted = Server::launch(voters.remove(0).stop().await).await;
-        assert!(restarted.launch.log().contains("checking passed"), "{}", restarted.launch.log());
-        voters.push(restarted);
-    }
-    let hashes = voters[0].metric(ETCD_HASHES);
-    until("the voters write", async || put(&voters[0], "late", "write").await.is_ok()).await;
+    let late = put(&voter, "late", "write").await.expect("the voter is unaffected").to_string();
     until("the write stays unsaved", async || standby.metric("decklog_backup_unsaved_seconds") >= 5.0).await;
-    assert_eq!((alarms(&voters[0]).await, voters[0].metric(ETCD_HASHES)), (vec![], hashes));
+    assert_eq!(alarms(&voter).await, [0; 0]);
 
     // A diverged standby must not back up the late write, even during a shutdown or after a restart.
     let standby = Server::launch(standby.stop().await).await;
     check_is_out_of_service(&standby).await;
-    let launch = standby.stop().await;
-    let mut list = Command::new(decklog_program());
-    let list = CapturedProcess::run(
-        list.args(["backup", "list"]).arg(launch.folder.path().join("backup")),
-        "",
-        LIMIT,
-    );
-    let list = list.expect("the command ends").stdout_text();
-    assert!(list.contains("to   revision 2 ") && !list.contains("revision 3 "), "{list}");
+    standby.stop().await;
+    backup.restore(&["--dry-run", "--revision", &late]).await.fails_with(&[&late]);
 }
 
 #[tokio::test]
-async fn corrupt_standby_does_not_stop_single_etcd() {
-    check_with_etcd_voters(1).await;
-}
-
-#[tokio::test]
-async fn corrupt_standby_does_not_stop_etcd_cluster() {
-    check_with_etcd_voters(3).await;
-}
-
-#[tokio::test]
-async fn a_large_standby_is_checked_only_by_compactions() {
-    let Some(etcd) = peer_or_skip("a large standby beside etcd", "etcd") else { return };
-    let (voters, _certificates) = start_voters(&etcd, 1, &[]).await;
-    put(&voters[0], "b", VALUES[0]).await.expect("the key is put");
-    write_many(&voters[0], 18, 1 << 20).await;
-    let standby =
-        Server::launch(add_standby(&voters[0], &[STARTUP_CHECK, "--compact-hash-check-time=100ms"]).await)
-            .await;
-    // The store's size excludes writes that are still buffered, so shut the standby down to write them out.
-    let (launch, hashes) = (standby.stop().await, voters[0].metric(ETCD_HASHES));
-    let standby = Server::launch(launch).await;
-    assert_eq!(voters[0].metric(ETCD_HASHES), hashes);
-    let voters = restart_with_other_value(voters).await;
+async fn a_compaction_reveals_a_large_diverged_standby() {
+    let (voter, standby) = large_diverged_standby(&["--compact-hash-check-time=100ms"]).await;
     until("a compaction reveals the difference", async || {
-        compact(&voters[0], put(&voters[0], "d", "new").await.expect("the key is put")).await;
+        compact(&voter, put(&voter, "d", "new").await.expect("the key is put")).await;
         wait_for_within(Duration::from_secs(2), async || (standby.metric(DIVERGED) == 1.0).then_some(()))
             .await
             .is_some()
     })
     .await;
-    assert_eq!(alarms(&voters[0]).await, [0; 0]);
-
-    // The startup check is skipped for a store of this size, so the standby knows of the divergence only from its data
-    // directory.
-    let standby = Server::launch(with_flag(&standby.stop().await, "--compact-hash-check-time=1h")).await;
     check_is_out_of_service(&standby).await;
+    assert_eq!(alarms(&voter).await, [0; 0]);
+
     let (status, launch) = Server::spawn(with_flag(&standby.kill(), "--standby=false")).ended().await;
     assert!(!status.success() && launch.log().contains("cannot start without --standby"), "{}", launch.log());
     let mut rescue = Command::new(decklog_program());

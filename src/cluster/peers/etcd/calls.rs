@@ -91,7 +91,7 @@ impl Peers {
 
 /// Fetches the cluster ID and the member list from the etcd member at `url`. Returns `None` if the request fails or the
 /// server is not etcd.
-pub(in crate::cluster::peers) async fn fetch_members(url: &str, tls: &Tls) -> Option<KnownCluster> {
+pub(crate) async fn fetch_members(url: &str, tls: &Tls) -> Option<KnownCluster> {
     let attempt = async {
         let target = Target::of(url)?;
         version_at(&target, tls).await.ok()??;

@@ -66,18 +66,16 @@ impl Peers {
         Ok(())
     }
 
-    /// Returns the version to which the cluster version should be raised, if any. As in etcd, all members except
-    /// standbys (permanent learners) must be connected. A disconnected member may already be downgraded, and would
-    /// crash on a higher cluster version.
+    /// Returns the version to which the cluster version should be raised, if any. As in etcd, all members must be
+    /// connected. A disconnected member may already be downgraded, and would crash on a higher cluster version.
     fn version_to_restore(&self, consensus: &Handle) -> Option<String> {
         let members = self.0.tables.members.now();
         let current = members.mixed().and_then(etcd_cluster_version)?;
-        if members.downgrade().is_some() || self.only_follows_etcd() || consensus.progress().is_standby() {
+        if members.downgrade().is_some() || self.only_follows_etcd() {
             return None;
         }
         let mut versions = Vec::new();
-        let needed = members.list().into_iter().filter(|member| !member.is_standby());
-        for id in needed.map(|member| MemberId(member.id)).filter(|id| *id != self.0.member) {
+        for id in members.list().iter().map(|member| MemberId(member.id)).filter(|id| *id != self.0.member) {
             consensus.progress().connections.since(id)?;
             if let Some(session) = self.session(id) {
                 let ReportedVersions { server, cluster } = &session.versions;

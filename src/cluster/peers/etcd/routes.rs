@@ -147,12 +147,7 @@ impl PeerService {
             }
             (Method::POST, SNAPSHOT, _) => {
                 let from = self.check_sender(&head.headers, StatusCode::FORBIDDEN)?;
-                let pause = &self.peers.0.etcd.snapshot_pause;
-                let attempt = self.consensus.progress().is_standby().then(|| pause.attempt());
                 self.accept_snapshot(from, self.import_from_etcd(from, body)).await?;
-                if let Some(attempt) = attempt {
-                    attempt.succeed();
-                }
                 Ok(no_content())
             }
             // Only a leader serves the remaining routes. While authentication is enabled, this member must not lead
@@ -189,7 +184,7 @@ impl PeerService {
             // etcd exits as soon as one peer reports its removal, so only voters report it. A learner may be left over
             // from before a restore, which gives the members their original IDs again.
             let is_learner = self.members.get(self.peers.0.member).is_some_and(|local| local.is_learner);
-            return Err(match is_learner || self.consensus.progress().is_standby() {
+            return Err(match is_learner {
                 true => unknown_sender(),
                 false => Refusal(removed_status, "removed member".to_owned()),
             });

@@ -17,7 +17,6 @@ use tonic::body::Body;
 use super::super::handshake::broken;
 use super::super::queue::PushResult;
 use super::super::{MAX_BATCH_MESSAGES, Peers, REMOVED};
-use super::append_order::{AppendOrder, MAX_SILENCE, take_batch};
 use super::bodies::next_bytes;
 use super::client::{PeerUrlClient, ReportedVersions, SILENCE_LIMIT, describe};
 use super::frames::{EtcdStream, StreamDecoder};
@@ -25,7 +24,6 @@ use super::messages::{UnknownEntryKind, from_etcd, to_etcd};
 use super::routes::{CLUSTER, DECKLOG_HEADER, FROM, PEER_URLS, TO, VERSION, id_value};
 use super::{AUTHENTICATION_IS_ON, TO_FOLLOWER};
 use crate::base::ids::MemberId;
-use crate::base::memory;
 use crate::base::recent_warnings::RecentWarnings;
 use crate::net::Target;
 use crate::pipeline::consensus::{Handle, MessageType};
@@ -38,9 +36,6 @@ const MAX_QUEUED_MESSAGES: usize = 16 << 10;
 const MAX_QUEUED_BYTES: u32 = 64 << 20;
 /// No further messages are added to a write once it has reached this size.
 const MAX_WRITE_BYTES: usize = 1 << 20;
-/// Maximum total size of the out-of-order appends that a standby (a permanent learner) holds until their predecessor
-/// arrives.
-const MAX_HELD_BYTES: usize = 32 << 20;
 /// A keepalive is sent on a stream after this long without a message.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before redialling an etcd member that does not know this member yet.
@@ -87,7 +82,6 @@ impl Peers {
     ) -> Result<Infallible, Status> {
         let versions =
             self.before_downgrade(versions).map_err(|error| Status::internal(error.to_string()))?;
-        self.record_version_check(member, &versions);
         self.check_mixing(&versions).map_err(Status::failed_precondition)?;
         // Record etcd's version first, because the effect of some raft entries that this member will apply depends on
         // it.
@@ -297,31 +291,17 @@ impl Session {
         mut body: Incoming,
     ) -> Result<Infallible, Status> {
         let (mut decoder, mut messages) = (StreamDecoder::new(stream), Vec::new());
-        let mut order = AppendOrder::new(memory::part(16, MAX_HELD_BYTES));
         loop {
-            // Only a standby (a permanent learner) reorders appends. No commit waits for it, so it can afford to wait
-            // for a missing append.
-            let reorders = matches!(stream, EtcdStream::Appends) && consensus.progress().is_standby();
             while messages.len() < MAX_BATCH_MESSAGES
                 && let Some(message) = decoder.next().map_err(broken)?
             {
-                if reorders {
-                    order.push(message, consensus.status().committed.index.0, &mut messages)
-                } else {
-                    messages.push(message)
-                }
+                messages.push(message);
             }
-            if !messages.is_empty() {
-                peers.deliver_from_etcd(consensus, self.member, take_batch(&mut messages));
-                continue;
-            }
-            tokio::select! {
-                biased;
-                bytes = next_bytes(&mut body) => {
-                    let closed = || Status::unavailable("the member closed the connection");
-                    decoder.received.put(bytes?.ok_or_else(closed)?);
-                }
-                () = sleep(MAX_SILENCE), if order.is_holding() => order.release(&mut messages),
+            if messages.is_empty() {
+                let closed = || Status::unavailable("the member closed the connection");
+                decoder.received.put(next_bytes(&mut body).await?.ok_or_else(closed)?);
+            } else {
+                peers.deliver_from_etcd(consensus, self.member, std::mem::take(&mut messages));
             }
         }
     }

@@ -19,7 +19,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::super::handshake::broken;
-use super::super::snapshot_transfer::{CHUNK_TIMEOUT, MAX_QUEUED_CHUNKS, RESPONSE_TIMEOUT, read_and_deliver};
+use super::super::snapshot_transfer::{MAX_QUEUED_CHUNKS, read_and_deliver};
 use super::super::{PeerService, Peers};
 use super::bodies::next_bytes;
 use super::frames::{EtcdStream, StreamDecoder};
@@ -132,21 +132,15 @@ impl PeerService {
         }
         tracing::info!(from = %format!("{:x}", from.0), "receiving a snapshot from a member");
         let importer = self.importer.clone();
-        let v2_data = self.consensus.progress().is_standby().then(|| self.peers.0.etcd.v2_data.clone());
         let (path, (queue, chunks)) =
             (self.peers.0.etcd.snapshot_file.clone(), mpsc::channel(MAX_QUEUED_CHUNKS));
         // The importer allows only one snapshot at a time, so no other transfer can be using the file at `path`.
-        let converting = tokio::task::spawn_blocking(move || {
-            if let Some(mark) = v2_data.filter(|_| etcd_files::has_v2_keys(&snapshot.data)) {
-                mark.set();
-            }
-            convert(&path, chunks, importer.begin()?, &snapshot)
-        });
+        let converting =
+            tokio::task::spawn_blocking(move || convert(&path, chunks, importer.begin()?, &snapshot));
         let receiving = async {
             let mut next = Some(decoder.received.freeze());
             // If the converting thread stops accepting chunks, it has failed, and its result holds the error.
-            while self.wait_for_disk(CHUNK_TIMEOUT, queue.send(next.clone())).await?.is_ok() && next.is_some()
-            {
+            while queue.send(next.clone()).await.is_ok() && next.is_some() {
                 next = next_bytes(&mut body).await?;
             }
             Ok::<_, Status>(())
@@ -155,26 +149,12 @@ impl PeerService {
             received = receiving => received?,
             never = warn_while_receiving(from) => match never {},
         }
-        let received = self.wait_for_disk(RESPONSE_TIMEOUT, converting).await?;
-        let received = received.map_err(|error| Status::internal(error.to_string()))?;
+        let received = converting.await.map_err(|error| Status::internal(error.to_string()))?;
         let received = received.map_err(|error| Status::unavailable(error.to_string()))?;
         let mut for_raft = Message::default();
         (for_raft.from, for_raft.to, for_raft.term) = (message.from, message.to, message.term);
         let (position, members) = (received.position(), Membership::clone(&received.members()));
         Ok(LeaderSnapshot { message: for_raft, position, members, snapshot: Box::new(received) })
-    }
-
-    /// Awaits disk `work` during a snapshot from etcd. A standby (a permanent learner) gives up after `limit`, because
-    /// the etcd leader has no transfer timeout and cannot compact its raft log meanwhile. Other members wait
-    /// indefinitely.
-    async fn wait_for_disk<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Result<T, Status> {
-        if !self.consensus.progress().is_standby() {
-            return Ok(work.await);
-        }
-        let finished = tokio::time::timeout(limit, work).await;
-        finished.map_err(|_elapsed| {
-            Status::unavailable("the disk of this standby is too slow to store the snapshot")
-        })
     }
 }
 

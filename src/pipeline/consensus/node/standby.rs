@@ -67,8 +67,8 @@ impl Node {
     }
 
     /// Checks whether a standby must ignore an append or a snapshot that shows the leader's log only through `index`.
-    /// Raft would respond by acknowledging the standby's commit index, and an etcd leader that lacks that entry panics
-    /// or sends snapshots endlessly. A leader that has the entry shows it in a later append.
+    /// Raft would respond by acknowledging the standby's commit index, although the leader may lack that entry. A
+    /// leader that has the entry shows it in a later append.
     pub(super) fn is_standby_ahead_of(&self, index: u64) -> bool {
         self.is_standby() && index < self.raw.raft.raft_log.committed
     }
@@ -88,9 +88,7 @@ impl Node {
     /// Checks whether a read index may complete its ReadIndex round. On a standby, it must be at least the local commit
     /// index from the start of that round.
     ///
-    /// One low index does not prove divergence: after a crash, a sole etcd voter responds before it has committed an
-    /// entry in its new term. That commit takes one fsync. If the fsync is slow enough to matter, the standby forgets
-    /// the silent leader, which restarts the timeout after which low indexes count as divergence.
+    /// Divergence lasts until the standby is wiped, so it is reported only if one leader keeps sending low indexes.
     pub(super) fn accepts_read_index(&mut self, read: &ReadState) -> bool {
         if !self.is_standby() {
             return true;

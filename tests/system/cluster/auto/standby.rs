@@ -1,8 +1,6 @@
 //! Tests that a standby in auto mode joins, remains a standby, and fails over only when its voters are lost.
 
-use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
 
 use decklog::wire::etcdserverpb::StatusRequest;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -16,12 +14,11 @@ use crate::cluster::membership::{add_despite_elections, list_members};
 use crate::cluster::network::Link;
 use crate::cluster::releases::released_binary;
 use crate::cluster::resize::expect;
+use crate::cluster::standby::file_checksums;
 use crate::cluster::tls::{authority, certificates, use_https};
 use crate::kubernetes::{ApiServer, CONFIG_MAPS, config_map, version_of};
 use crate::support::certificates::{Authority, CertificateOptions};
-use crate::support::directories::file_content;
 use crate::support::peers::peer_or_skip;
-use crate::support::server::decklog_program;
 use crate::support::transfers::try_transfer;
 use crate::support::until::until;
 
@@ -109,14 +106,6 @@ impl Hosts {
                 "--bcrypt-cost=4".to_owned(),
             ]));
         }
-    }
-}
-
-/// Returns the checksum of each file below `path`.
-fn file_checksums(path: &Path) -> BTreeMap<PathBuf, u32> {
-    match fs::read_dir(path) {
-        Ok(entries) => entries.flatten().flat_map(|entry| file_checksums(&entry.path())).collect(),
-        Err(_is_file) => [(path.to_owned(), crc32c::crc32c(&file_content(path)))].into(),
     }
 }
 
@@ -260,28 +249,15 @@ async fn a_forgotten_standby_is_named_as_the_obstacle_to_a_restore() {
     hosts.until_waiting(0, "are empty and there is nothing to restore").await;
 }
 
+/// The voters run with TLS, outside auto mode.
 #[tokio::test]
-async fn force_is_refused_beside_decklog() {
-    check_force_is_refused(decklog_program(), "once without --standby and with --force-new-cluster").await;
-}
-
-#[tokio::test]
-async fn force_is_refused_beside_etcd() {
-    let Some(etcd) = peer_or_skip("force_is_refused_beside_etcd", "etcd") else { return };
-    check_force_is_refused(&etcd, "and restore the backup").await;
-}
-
-/// Checks when a standby refuses `--force-new-cluster`. The voters run `binary` with TLS, outside auto mode. The
-/// standby must log `advice` once they have lost quorum.
-async fn check_force_is_refused(binary: &Path, advice: &str) {
+async fn force_is_refused_until_the_voters_lose_quorum() {
     let (_dir, authority) = authority();
     let flags = [certificates(&authority), vec![FAST.to_owned()]].concat();
-    let options = Options { binary: binary.to_owned(), flags, ..Options::default() };
+    let options = Options { flags, ..Options::default() };
     let mut cluster = Cluster::start_customized(3, options, |_, launch| use_https(launch)).await;
     let (standby, url) = cluster.prepare_member().await;
-    let launch = cluster.launch_of_stopped(standby);
-    decklog_program().clone_into(&mut launch.program);
-    use_https(launch);
+    use_https(cluster.launch_of_stopped(standby));
     cluster.add_flags(standby, &["--standby"]);
     cluster.put_at(0, "first", "").await;
     add_despite_elections(&cluster, 0, &url.replace("http:", "https:"), true)
@@ -295,16 +271,13 @@ async fn check_force_is_refused(binary: &Path, advice: &str) {
 
     let before = (file_checksums(&cluster.data_dir(standby)), list_members(&cluster, 0).await);
     cluster.add_flags(standby, &["--standby=false", "--force-new-cluster"]);
-    let is_etcd = binary != decklog_program();
-    let refused =
-        if is_etcd { "is refused, because this member is a standby of an etcd cluster" } else { REFUSED };
     // Even if only one voter is reachable, the standby refuses, because that voter has a leader.
     for unreachable in [&[][..], &[1, 2]] {
         unreachable.iter().for_each(|voter| {
             cluster.network.set(standby, *voter, Link { breaks_one_in: 1, ..Link::default() })
         });
         let log = cluster.start_until_failure(standby).await;
-        assert!(log.contains(&format!("--force-new-cluster {refused}")), "{log}");
+        assert!(log.contains(&format!("--force-new-cluster {REFUSED}")), "{log}");
         for voter in 0..3 {
             cluster.put_at(voter, "second", "").await;
         }
@@ -317,14 +290,9 @@ async fn check_force_is_refused(binary: &Path, advice: &str) {
     // Leave one voter that responds but has no leader.
     cluster.kill(1);
     cluster.kill(2);
-    cluster.wait_for_log(standby, advice).await;
+    cluster.wait_for_log(standby, "once without --standby and with --force-new-cluster").await;
     cluster.kill(standby);
     cluster.add_flags(standby, &["--standby=false", "--force-new-cluster"]);
-    if is_etcd {
-        cluster.kill(0);
-        let log = cluster.start_until_failure(standby).await;
-        return assert!(log.contains(refused), "{log}");
-    }
     cluster.launch(standby).await;
     assert_eq!(cluster.count_at(standby, "second").await, 1);
 }

@@ -1,71 +1,92 @@
-//! Tests of a standby that writes the backup, mostly of an etcd cluster. The standby catches up by snapshot, is
-//! replaced, or is ahead of voters that lost data.
+//! Tests of a standby that writes the backup. The standby is replaced, is ahead of voters that lost data, or was
+//! attached to etcd by an earlier release.
 
-use std::time::Instant;
+use std::time::Duration;
 
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::*;
 use crate::cluster::doctor::ctl;
-use crate::cluster::standby::{LAG, add_standby, probe, start_voters, write_many};
+use crate::cluster::releases::released_binary;
+use crate::cluster::standby::{
+    add_standby, check_is_refused, file_checksums, probe, start_voters, write_many,
+};
+use crate::follow::Follower;
 use crate::support::directories::copy_tree;
-use crate::support::libraries::library_or_skip;
+use crate::support::http_client;
 use crate::support::peers::peer_or_skip;
-use crate::support::scrape::Scrape;
-use crate::support::until::until;
-use crate::support::{bad_disk, http_client};
+use crate::support::until::{until, until_within};
 
-/// Enough writes to require a snapshot, because etcd retains 5,000 entries for a lagging member.
-const MISSED_WRITES: usize = 5500;
-const TRUNCATE_LOG_OFTEN: &str = "--snapshot-count=100";
 const DIVERGED: &str = "decklog_standby_diverged";
 const SHORT_LOG: &str = "--snapshot-catchup-entries=10";
+/// A follower waits 75 s before it continues a timeline that a member has written.
+const TAKEOVER_LIMIT: Duration = Duration::from_secs(240);
 
+/// Follows the procedure in `UPGRADING.md`.
 #[tokio::test]
-async fn a_standby_returns_by_snapshot_and_its_backup_restores_into_etcd() {
-    let Some(etcd) = peer_or_skip("the backup of a standby", "etcd") else { return };
-    let (backup, (voters, _certificates)) =
-        (Backup::in_dir(), start_voters(&etcd, 1, &[TRUNCATE_LOG_OFTEN]).await);
-    let mut launch = add_standby(&voters[0], &[]).await;
+async fn a_follower_replaces_a_released_standby_of_etcd() {
+    let Some(etcd) = peer_or_skip("a released standby of etcd", "etcd") else { return };
+    let mut backup = Backup::in_dir();
+    let Some(released) = released_binary("2bd5b45", backup.dir.path()) else { return };
+    backup.set_keys(KEY);
+    let (voters, _certificates) = start_voters(&etcd, 1, &[]).await;
+    let (mut launch, url) = (add_standby(&voters[0], &[]).await, voters[0].launch.client_url());
     backup.enable(&mut launch);
-    let standby = Server::launch(launch).await;
-    backup.wait_until_saved(1, put(&voters[0], "early", "value").await).await;
-    let launch = standby.kill();
-    ctl(&voters[0].launch.client_url(), "lease grant 600").await;
-    write_many(&voters[0], MISSED_WRITES, 10).await;
+    let mut standby = Server::launch(Launch { program: released, ..launch.clone() }).await;
+    assert!(standby.wait_for_log("wrote a full backup").await, "{}", standby.launch.log());
+    let early = put(&voters[0], "early", "saved by the standby").await;
+    backup.wait_until_saved(1, early).await;
+    let id = member_id(&standby).await;
+    standby.stop().await;
 
-    let mut standby = Server::launch(launch).await;
-    assert!(standby.wait_for_log("receiving a snapshot").await);
-    backup.wait_until_saved(1, put(&voters[0], "late", "value").await).await;
-    assert_eq!(standby.metric(GAPS), 1.0);
-    backup.run(&["backup", "list", "URL"]).await.succeeds_with(&["cannot be restored"]);
+    let files = || [&launch.data_dir(), Path::new(&backup.url)].map(file_checksums);
+    let before = files();
+    check_is_refused(launch.clone()).await;
+    assert_eq!(files(), before);
+    backup.run(&["rescue", &launch.data_dir().to_string_lossy(), "rescued.db"]).await.succeeds_with(&[]);
+    let get = ["open", "rescued.db", "--", &decklog_program().to_string_lossy(), "ctl", "get", "early"];
+    backup.run(&get).await.succeeds_with(&["saved by the standby"]);
+    assert_eq!(backup.restored_state(&[]).await.texts(), ["early=saved by the standby"]);
 
-    let restored = backup.restored(&[]).await.stop().await;
-    backup.run(&["export", &restored.data_dir().to_string_lossy()]).await.succeeds_with(&[]);
-    let restored = Server::launch(Launch { program: etcd, ..restored }).await;
-    assert_eq!(state_of(&restored).await, state_of(&voters[0]).await);
+    ctl(&url, &format!("member remove {id:x}")).await;
+    let between = put(&voters[0], "between", "saved by the follower").await;
+    let follower = Follower::start(&backup, &url, &[]).await;
+    let late = put(&voters[0], "late", "value").await.to_string();
+    let is_saved = async || backup.restore(&["--dry-run", "--revision", &late]).await.succeeded;
+    until_within(TAKEOVER_LIMIT, "the follower continues the backup", is_saved).await;
+    follower.stop().await;
+    let verified = backup.verify().await;
+    let text = &verified.succeeds_with(&["intact"]).text;
+    assert!(!text.contains("GAP") && !text.contains("timeline 2"), "{text}");
+    for revision in [early, between] {
+        let restored = backup.restored_state(&["--revision", &revision.to_string()]).await;
+        assert_eq!(restored.pairs, pairs_at(&voters[0].channel, revision).await.expect("etcd responds"));
+    }
 }
 
 #[tokio::test]
 async fn a_reattached_standby_continues_its_timeline() {
-    let Some(etcd) = peer_or_skip("a reattached standby", "etcd") else { return };
     let (backup, (voters, _certificates)) =
-        (Backup::in_dir(), start_voters(&etcd, 1, &[TRUNCATE_LOG_OFTEN]).await);
+        (Backup::in_dir(), start_voters(decklog_program(), 1, &[SHORT_LOG]).await);
     let (url, standby) = (voters[0].launch.client_url(), attach(&backup, &voters[0], &[]).await);
     backup.wait_until_saved(1, put(&voters[0], "last", "saved").await).await;
-    let status = MaintenanceClient::new(standby.channel.clone()).status(pb::StatusRequest {}).await;
-    let id = status.expect("it responds").into_inner().header.expect("it has a header").member_id;
+    let id = member_id(&standby).await;
     standby.stop().await;
     ctl(&url, &format!("member remove {id:x}")).await;
-    // Leave the next standby nothing to compare with the backup: the last saved value is compacted, and its entry is
-    // truncated from the raft log.
-    write_many(&voters[0], MISSED_WRITES, 10).await;
+    // Leave the next standby nothing to compare with the backup: the last saved value is compacted, and a new member
+    // starts from a snapshot.
+    write_many(&voters[0], 500, 10).await;
     ctl(&url, &format!("compact --physical {}", put(&voters[0], "last", "overwritten").await)).await;
 
     let standby = attach(&backup, &voters[0], &[]).await;
     assert_eq!(standby.metric(GAPS), 1.0, "{}", standby.launch.log());
     backup.wait_until_saved(1, put(&voters[0], "late", "value").await).await;
     assert_eq!(backup.restored_state(&[]).await, state_of(&voters[0]).await);
+}
+
+async fn member_id(server: &Server) -> u64 {
+    let status = MaintenanceClient::new(server.channel.clone()).status(pb::StatusRequest {}).await;
+    status.expect("it responds").into_inner().header.expect("it has a header").member_id
 }
 
 /// Adds a standby, and waits for its first full backup.
@@ -79,8 +100,9 @@ async fn attach(backup: &Backup, voter: &Server, flags: &[&str]) -> Server {
 
 /// Restarts the only voter from an old copy of its data, and checks that a standby with these flags reports the
 /// divergence.
-async fn check_reverted_voter(binary: &Path, flags: &[&str]) {
-    let (backup, (mut voters, _certificates)) = (Backup::in_dir(), start_voters(binary, 1, &[]).await);
+async fn check_reverted_voter(flags: &[&str]) {
+    let (backup, (mut voters, _certificates)) =
+        (Backup::in_dir(), start_voters(decklog_program(), 1, &[]).await);
     let (voter, copy) = (voters.remove(0), backup.dir.path().join("copy"));
     let standby = attach(&backup, &voter, flags).await;
     voter.signal("STOP");
@@ -116,28 +138,18 @@ async fn check_reverted_voter(binary: &Path, flags: &[&str]) {
 
 #[tokio::test]
 async fn a_standby_reports_a_reverted_voter() {
-    check_reverted_voter(decklog_program(), &[SHORT_LOG]).await;
-}
-
-#[tokio::test]
-async fn a_standby_reports_a_reverted_etcd() {
-    let Some(etcd) = peer_or_skip("a standby of a reverted etcd", "etcd") else { return };
-    check_reverted_voter(&etcd, &[SHORT_LOG]).await;
+    check_reverted_voter(&[SHORT_LOG]).await;
 }
 
 /// The standby retains its whole raft log, so it finds an entry that conflicts with the leader's.
 #[tokio::test]
-async fn a_standby_with_a_long_log_reports_a_reverted_etcd() {
-    let Some(etcd) = peer_or_skip("a standby of a reverted etcd", "etcd-oldest") else { return };
-    check_reverted_voter(&etcd, &[]).await;
+async fn a_standby_with_a_long_log_reports_a_reverted_voter() {
+    check_reverted_voter(&[]).await;
 }
 
-/// After a crash, etcd's only voter may respond with a read index below the standby's commit index.
 #[tokio::test]
-async fn a_crash_of_the_only_etcd_is_no_divergence() {
-    let Some(etcd) = peer_or_skip("a standby of an etcd that crashes", "etcd") else { return };
-    let (backup, (mut voters, _certificates)) = (Backup::in_dir(), start_voters(&etcd, 1, &[]).await);
-    let mut voter = voters.remove(0);
+async fn a_crash_of_the_only_voter_is_no_divergence() {
+    let (backup, mut voter) = (Backup::in_dir(), Server::start(decklog_program(), &[]).await);
     let standby = attach(&backup, &voter, &[SHORT_LOG]).await;
     for _ in 0..3 {
         write_many(&voter, 200, 10).await;
@@ -146,51 +158,4 @@ async fn a_crash_of_the_only_etcd_is_no_divergence() {
         until("the standby is ready", async || probe(&standby, "/readyz") == 200).await;
     }
     assert_eq!(standby.metric(DIVERGED), 0.0);
-}
-
-/// Injects the disk fault `fault` into the standby's snapshot file until etcd has counted `failures` failed transfers.
-/// Returns how many seconds that took.
-async fn seconds_until_failures(fault: &str, failures: f64) -> Option<u64> {
-    let etcd = peer_or_skip("a standby with a faulty disk", "etcd")?;
-    let (voters, _certificates) = start_voters(&etcd, 1, &[TRUNCATE_LOG_OFTEN]).await;
-    write_many(&voters[0], MISSED_WRITES, 2000).await;
-    let mut launch = add_standby(&voters[0], &[]).await;
-    let dir = launch.folder.clone();
-    let library = library_or_skip("a standby with a faulty disk", "bad_disk", dir.path())?;
-    launch.variables = bad_disk::variables(&library, dir.path());
-    bad_disk::inject(dir.path(), fault, "data/member/received.db");
-    let (started, mut standby) = (Instant::now(), Server::spawn(launch));
-    let transfers = |name: &str| {
-        let scrape = Scrape::parse(&http_client::get(voters[0].launch.client_port, "/metrics").body);
-        scrape.all(&format!("etcd_network_snapshot_send_{name}")).values().sum::<f64>()
-    };
-    assert!(
-        standby.wait_for_log("is backing off before it requests another snapshot").await,
-        "{}",
-        standby.launch.log()
-    );
-    until("the transfers fail", async || {
-        transfers("failures") >= failures && transfers("inflights_total") == 0.0
-    })
-    .await;
-    let seconds = started.elapsed().as_secs();
-    // A snapshot transfer that was still open would block the defragmentation.
-    ctl(&voters[0].launch.client_url(), "defrag").await;
-    bad_disk::clear(dir.path());
-    standby.wait_until_it_serves().await;
-    until("the standby has caught up", async || standby.metric(LAG) < 1.0).await;
-    Some(seconds)
-}
-
-#[tokio::test]
-async fn a_full_standby_pauses_between_snapshots() {
-    // A heartbeat response that was already in flight can trigger one more snapshot without a pause.
-    let Some(seconds) = seconds_until_failures("full", 3.0).await else { return };
-    assert!(seconds >= 5, "three snapshots in {seconds} s");
-}
-
-#[tokio::test]
-async fn a_standby_with_a_stalled_disk_aborts_its_snapshot() {
-    let Some(seconds) = seconds_until_failures("hanging", 1.0).await else { return };
-    assert!(seconds >= 30, "the transfer ended after {seconds} s");
 }
