@@ -114,11 +114,8 @@ impl Undo<'_> {
             Ok(())
         })?;
         if let Some(absent) = self.selection.missing_from(&pairs) {
-            let is_wanted = |key: &[u8]| match self.selection.namespace() {
-                Some(namespace) => namespace.is_namespace_key(key),
-                None => self.selection.contains(key),
-            };
-            return Err(match Deletions::of(archive, replay, &is_wanted)?.before_last() {
+            let deletions = Deletions::of(archive, replay, &|key| absent.contains(key))?;
+            return Err(match deletions.before_last() {
                 Some(revision) => Error::DeletedEarlier { what: absent.what, revision },
                 None => Error::NoKeys(absent),
             });
@@ -161,7 +158,6 @@ impl Undo<'_> {
                 return Err(Error::WasTerminating(since));
             }
         }
-        self.selection.report_unused_flags(&pairs, self.report);
         let ranges = self.selection.ranges(&pairs);
         let to_restore = pairs.into_iter().map(|pair| (pair.key.clone(), (pair, 0))).collect();
         let mut diff = KeyDiff { to_restore, ..KeyDiff::default() };

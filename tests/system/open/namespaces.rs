@@ -366,10 +366,11 @@ async fn only_flag_restores_one_key_and_reports_its_encryption_key() {
         "{preview}"
     );
     cluster.assert_fails("--only /secrets/", "--only matches an exact key");
-    let stdout = cluster.run("--only /secrets/till --only /secrets/none -w json");
+    cluster.assert_fails("--only /secrets/till --only /secrets/none", r#"no key "/secrets/none""#);
+    let stdout = cluster.run("--only /secrets/till -w json");
     let lines = stdout.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
     let names: Vec<_> =
         lines.filter(|line| line["kind"] == "encrypted").map(|line| line["name"].clone()).collect();
-    assert!(names == ["key-2024"] && stdout.contains("no key /secrets/none"), "{stdout}");
+    assert_eq!(names, ["key-2024"], "{stdout}");
     assert_eq!(cluster.keys(), ["/secrets/till"]);
 }

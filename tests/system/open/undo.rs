@@ -30,7 +30,7 @@ async fn check_undo_in(binary: &Path) {
     let lease = ctl("lease timetolive 7 --keys");
     assert!(lease.contains("TTL(600s)") && lease.contains("/c"), "{lease}");
     for (flags, reason) in [
-        ("--prefix=/gone", "no key with that prefix at revision 10"),
+        ("--prefix=/gone", r#"no key with the prefix "/gone" at revision 10"#),
         ("--prefix=/ --revision=2", "only revisions 3 to 10"),
         ("--prefix=/ --revision=11", "only revisions 3 to 10"),
     ] {

@@ -7,7 +7,6 @@ use std::ffi::OsString;
 use bytes::Bytes;
 use clap::Args;
 
-use super::super::restore_report::RestoreReport;
 use super::super::{escape_bytes, has_prefix};
 use super::kubernetes::Namespace;
 use crate::tools::ctl::prefix_range;
@@ -33,6 +32,32 @@ pub(crate) struct MissingKeys {
     pub what: String,
     /// A hint for the error message about the likely mistake in `--prefix`, `--only` or `--namespace`.
     pub hint: &'static str,
+    flag: SelectionFlag,
+}
+
+/// One of the flags that select keys, with its value.
+#[derive(Debug)]
+enum SelectionFlag {
+    Namespace(String),
+    Prefix(OsString),
+    Only(OsString),
+}
+
+impl MissingKeys {
+    /// Checks whether `key` is one of the keys that the restore point lacks.
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        self.flag.matches(key)
+    }
+}
+
+impl SelectionFlag {
+    fn matches(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Namespace(name) => Namespace(name).is_namespace_key(key),
+            Self::Prefix(prefix) => key.starts_with(prefix.as_encoded_bytes()),
+            Self::Only(only) => key == only.as_encoded_bytes(),
+        }
+    }
 }
 
 impl Selection {
@@ -56,38 +81,27 @@ impl Selection {
         has_prefix(&self.prefix, key) || self.only.iter().any(|only| only.as_encoded_bytes() == key)
     }
 
-    /// Returns what is missing if the restore point lacks the selected Namespace object, or has no selected keys at
-    /// all. `pairs` are the selected key-value pairs at the restore point.
+    /// Returns what is missing if the restore point lacks the selected Namespace object, or if any `--prefix` or
+    /// `--only` matches no key. `pairs` are the selected key-value pairs at the restore point.
     pub(super) fn missing_from(&self, pairs: &[KeyValue]) -> Option<MissingKeys> {
-        let (what, hint) = match &self.namespace {
-            Some(name) if !pairs.iter().any(|pair| self.is_namespace(&pair.key)) => {
+        let flag = (self.namespace.iter().cloned().map(SelectionFlag::Namespace))
+            .chain(self.prefix.iter().cloned().map(SelectionFlag::Prefix))
+            .chain(self.only.iter().cloned().map(SelectionFlag::Only))
+            .find(|flag| !pairs.iter().any(|pair| flag.matches(&pair.key)))?;
+        let (what, hint) = match &flag {
+            SelectionFlag::Namespace(name) => {
                 (format!("namespace {name:?}"), "If the API server uses a custom --etcd-prefix, use --prefix")
             }
-            _ if !pairs.is_empty() => return None,
-            _ if self.prefix.is_empty() => {
-                ("such key".to_owned(), "--only matches an exact key; use --prefix to match a prefix")
-            }
-            _ => ("key with that prefix".to_owned(), "Prefixes do not support wildcards such as *"),
+            SelectionFlag::Prefix(prefix) => (
+                format!("key with the prefix \"{}\"", escape_bytes(prefix.as_encoded_bytes())),
+                "Prefixes do not support wildcards such as *",
+            ),
+            SelectionFlag::Only(key) => (
+                format!("key \"{}\"", escape_bytes(key.as_encoded_bytes())),
+                "--only matches an exact key; use --prefix to match a prefix",
+            ),
         };
-        Some(MissingKeys { what, hint })
-    }
-
-    /// Reports each `--prefix` and `--only` value that matches none of `pairs`, the selected key-value pairs at the
-    /// restore point.
-    pub(super) fn report_unused_flags(&self, pairs: &[KeyValue], report: RestoreReport) {
-        for prefix in self.prefix.iter().map(|prefix| prefix.as_encoded_bytes()) {
-            if !pairs.iter().any(|pair| pair.key.starts_with(prefix)) {
-                report.note(&format!(
-                    "That restore point has no key with the prefix {}.",
-                    escape_bytes(prefix)
-                ));
-            }
-        }
-        for key in self.only.iter().map(|key| key.as_encoded_bytes()) {
-            if !pairs.iter().any(|pair| pair.key == key) {
-                report.note(&format!("That restore point has no key {}.", escape_bytes(key)));
-            }
-        }
+        Some(MissingKeys { what, hint, flag })
     }
 
     /// Returns the key ranges to read from the cluster for comparison with `pairs`, the selected key-value pairs at the

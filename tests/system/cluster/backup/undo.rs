@@ -66,7 +66,7 @@ async fn a_stopped_backup_overwrites_nothing_by_default() {
     let url = server.launch.client_url();
     let undo = async |more: &[&str]| backup.restore(&[&["--overwrite", "--into", &url], more].concat()).await;
     undo(&["--prefix=key"]).await.fails_with(&["newer than the end of the backup", "--revision 2"]);
-    undo(&["--prefix=kay"]).await.fails_with(&["no key with that prefix"]);
+    undo(&["--prefix=kay"]).await.fails_with(&[r#"no key with the prefix "kay""#]);
     assert_eq!(state_of(&server).await.texts(), ["key=new"]);
     undo(&["--prefix=key", "--revision=2"]).await.succeeds_with(&["Keys restored: 1"]);
 }
@@ -150,13 +150,17 @@ async fn an_undo_without_keys_fails_and_suggests_a_revision() {
     let undo = async |more: &[&str]| backup.restore(&[&["--into", &url], more].concat()).await;
     undo(&["--prefix=/shop/"]).await.fails_with(&["--revision 2."]);
     undo(&["--prefix=/shop/", "--revision=3"]).await.fails_with(&["--revision 2."]);
-    undo(&["--only=/shop/a"]).await.fails_with(&["no such key", "--revision 2."]);
+    undo(&["--only=/shop/a"]).await.fails_with(&[r#"no key "/shop/a""#, "--revision 2."]);
     undo(&["--namespace=shop"]).await.fails_with(&["no namespace \"shop\""]);
     undo(&["--only=/shop/a", "--revision=2", "--dry-run"]).await.succeeds_with(&["Keys to restore: 1"]);
     undo(&["--prefix=/shop/*", "--revision=2"]).await.fails_with(&["do not support wildcards"]);
-    undo(&["--prefix=/shop/", "--prefix=/ship/", "--revision=2"])
-        .await
-        .succeeds_with(&["prefix /ship/", "Keys restored: 1"]);
+    // One flag that matches nothing fails the whole command, which then writes nothing.
+    undo(&["--prefix=/shop/", "--prefix=/ship/", "--revision=2"]).await.fails_with(&[r#"prefix "/ship/""#]);
+    undo(&["--only=/shop/a", "--only=typo", "--revision=2"]).await.fails_with(&[r#"no key "typo""#]);
+    undo(&["--only=other", "--only=/shop/a"]).await.fails_with(&[r#"no key "/shop/a""#, "--revision 2."]);
+    // The deletion of a key that another flag selects does not explain the typo.
+    undo(&["--only=typo", "--only=/shop/a"]).await.fails_with(&["--only matches an exact key"]);
+    undo(&["--prefix=/shop/", "--revision=2"]).await.succeeds_with(&["Keys restored: 1"]);
     undo(&["--prefix=/shop/", "--revision=2"]).await.succeeds_with(&["Keys restored: 0"]);
 }
 
