@@ -35,6 +35,8 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// An upload reports progress after each chunk of this size.
 const CHUNK_BYTES: usize = 64 << 10;
+const NOT_A_LISTING: &str =
+    "the response is not an S3 listing; set AWS_ENDPOINT_URL to the S3 API, not a web console";
 
 /// A pool of HTTP connections to S3. Clones share the pool, so all requests must run on the same runtime.
 #[derive(Clone)]
@@ -120,6 +122,9 @@ impl HttpService for S3Connections {
         let request = Request::from_parts(head, body.collect().await?.to_bytes());
         let progress = Arc::new(Notify::new());
         match unless_stalled(self.exchange(target, &request, &progress), &progress).await {
+            Some(Ok(response)) if is_false_listing(&request, &response) => {
+                Err(HttpError::new(HttpErrorKind::Decode, io::Error::other(NOT_A_LISTING)))
+            }
             Some(Ok(response)) => Ok(response.map(HttpResponseBody::from)),
             // `object_store` retries errors of kind `Request`. That is safe for a PUT, because the code that writes
             // backup objects expects that a retry may find the object from its first attempt.
@@ -130,6 +135,21 @@ impl HttpService for S3Connections {
             }
         }
     }
+}
+
+/// Checks whether a request for a listing succeeded with another document, such as a web page. `object_store` would
+/// read any XML as a listing without entries, and a new cluster would then start empty. The root element's name is
+/// matched loosely, because S3-compatible servers do not all use `ListBucketResult`.
+fn is_false_listing(request: &Request<Bytes>, response: &Response<Bytes>) -> bool {
+    let wants_listing =
+        request.uri().query().is_some_and(|query| query.split('&').any(|pair| pair == "list-type=2"));
+    if !wants_listing || !response.status().is_success() {
+        return false;
+    }
+    let text = String::from_utf8_lossy(response.body());
+    let root = text.split('<').skip(1).find(|tag| !tag.starts_with(['?', '!']));
+    let name = root.and_then(|tag| tag.split(|letter: char| letter == '>' || letter.is_whitespace()).next());
+    !name.is_some_and(|name| name.contains("List"))
 }
 
 /// Runs `work`, but abandons it and returns `None` if the transfer stalls, meaning that `progress` is not notified for

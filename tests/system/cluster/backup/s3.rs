@@ -123,9 +123,8 @@ async fn seaweedfs_needs_trust_and_the_right_secret() {
     assert!(!server.launch.log().contains("a-wrong-one"));
 }
 
-/// Some S3 servers report success for every PUT, even if the object exists and `If-None-Match` is set.
-#[tokio::test]
-async fn a_server_that_overwrites_objects_is_refused() {
+/// Returns a backup at a new server that responds to every request with status 200 and `body`.
+fn backup_responding_with(body: &'static str) -> Backup {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let backup = backup_at(&format!("http://{}", listener.local_addr().expect("an address")));
     std::thread::spawn(move || {
@@ -135,13 +134,35 @@ async fn a_server_that_overwrites_objects_is_refused() {
                 (&mut stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
             let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
             stream.read_exact(&mut vec![0; length.unwrap_or(0)]).expect("the body");
-            let response =
-                b"HTTP/1.1 200 OK\r\nETag: \"1\"\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
-            stream.get_mut().write_all(response).expect("the client waits");
+            let response = format!(
+                "HTTP/1.1 200 OK\r\nETag: \"1\"\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+                body.len()
+            );
+            stream.get_mut().write_all(response.as_bytes()).expect("the client waits");
         }
     });
+    backup
+}
+
+/// Some S3 servers report success for every PUT, even if the object exists and `If-None-Match` is set.
+#[tokio::test]
+async fn a_server_that_overwrites_objects_is_refused() {
+    let backup = backup_responding_with("<ListBucketResult></ListBucketResult>");
     let mut server = Server::launch(backup.launch(&[])).await;
     assert!(server.wait_for_log("the server ignores If-None-Match").await);
+}
+
+#[tokio::test]
+async fn a_web_page_is_not_an_empty_backup() {
+    let page = backup_responding_with(r#"<!DOCTYPE html><html class="List"><body>Bucket List</body></html>"#);
+    page.verify().await.fails_with(&["not an S3 listing", "AWS_ENDPOINT_URL"]);
+    let mut server = Server::spawn(page.launch(&["--initial-cluster-state=auto", "--restore-from-backup"]));
+    assert!(server.wait_for_log("not an S3 listing").await, "{}", server.launch.log());
+    assert!(!server.launch.data_dir().join("member/decklog.json").exists());
+
+    let listing =
+        r#"<?xml version="1.0"?><!-- empty --><ListObjectsV2Output xmlns="s3"></ListObjectsV2Output>"#;
+    backup_responding_with(listing).verify().await.fails_with(&["there is no backup in"]);
 }
 
 #[tokio::test]
