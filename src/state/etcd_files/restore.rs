@@ -37,6 +37,15 @@ pub struct Restore {
     pair_bytes: u64,
 }
 
+/// What a pass over the `key` bucket found.
+struct KeyScan {
+    /// The leases that live keys refer to, but that the file lacks.
+    missing_leases: BTreeSet<LeaseId>,
+    /// The total size of all key-value pairs.
+    pair_bytes: u64,
+    has_kubernetes_objects: bool,
+}
+
 impl Restore {
     /// Opens a snapshot, and loads everything except the keys.
     ///
@@ -46,15 +55,21 @@ impl Restore {
     /// # Errors
     /// `Io`, `Damaged`.
     pub fn open(path: &Path, bump: Option<i64>) -> Result<Self, Error> {
-        Self::load(File::open(path)?, bump)
+        Self::load(File::open(path)?, |_| bump)
+    }
+
+    /// Opens a snapshot as `open` does, but adds `bump` only if the snapshot holds Kubernetes objects.
+    pub(crate) fn open_bumping_kubernetes(path: &Path, bump: i64) -> Result<Self, Error> {
+        Self::load(File::open(path)?, |has_kubernetes_objects| has_kubernetes_objects.then_some(bump))
     }
 
     /// Loads a snapshot from a file that may no longer have a path. `name` identifies it in errors.
     pub(crate) fn from_open_file(file: std::fs::File, name: String) -> Result<Self, Error> {
-        Self::load(File::from_open_file(file, name)?, None)
+        Self::load(File::from_open_file(file, name)?, |_| None)
     }
 
-    fn load(file: File, bump: Option<i64>) -> Result<Self, Error> {
+    /// `choose_bump` is told whether the snapshot holds Kubernetes objects.
+    fn load(file: File, choose_bump: impl FnOnce(bool) -> Option<i64>) -> Result<Self, Error> {
         let mut buckets = file.buckets()?;
         let keys = buckets.remove("key".as_bytes()).ok_or_else(|| file.damaged("it has no key bucket"))?;
         let (mut rows, mut scheduled, mut finished) = (Vec::new(), None, None);
@@ -95,13 +110,15 @@ impl Restore {
         rows.extend(UserDirectory::new(has_auth, auth_revision, users, roles).rows());
         // In etcd, a key whose lease is missing never expires. A placeholder lease with the longest TTL has the same
         // effect, and leaves the key-value pair unchanged.
-        let (missing_leases, pair_bytes) = scan_keys(&file, &keys, &leases)?;
+        let KeyScan { missing_leases, pair_bytes, has_kubernetes_objects } =
+            scan_keys(&file, &keys, &leases)?;
         rows.extend(
             missing_leases.iter().map(|&id| StoredLease { id, ttl: MISSING_TTL, remaining: 0 }.row()),
         );
         let last = file.last_key(&keys)?.map(|key| decode_revision(&file, &key)).transpose()?;
         let last = last.map_or(Revision(1), |(last, _)| last.main);
         let mut revision = last.max(scheduled.unwrap_or_default()).max(finished.unwrap_or_default());
+        let bump = choose_bump(has_kubernetes_objects);
         if let Some(bump) = bump {
             let bumped = revision.0.checked_add(bump).filter(|bumped| *bumped < i64::MAX / 2);
             revision = Revision(bumped.ok_or_else(|| file.damaged("its revision is too high to be raised"))?);
@@ -125,6 +142,10 @@ impl Restore {
 
     pub(crate) fn revision(&self) -> Revision {
         self.revision
+    }
+
+    pub(crate) fn is_bumped(&self) -> bool {
+        self.is_bumped
     }
 
     /// Returns the oldest revision that can still be read, given the last compaction.
@@ -236,19 +257,15 @@ impl Restore {
     }
 }
 
-/// Scans the `key` bucket. Returns the leases that live keys refer to but that are not in `known`, and the total size
-/// of all key-value pairs.
-fn scan_keys(
-    file: &File,
-    keys: &BucketRoot,
-    known: &BTreeSet<LeaseId>,
-) -> Result<(BTreeSet<LeaseId>, u64), Error> {
+/// Scans the `key` bucket. `known` are the leases that the file contains.
+fn scan_keys(file: &File, keys: &BucketRoot, known: &BTreeSet<LeaseId>) -> Result<KeyScan, Error> {
     let mut missing: HashMap<Vec<u8>, LeaseId> = HashMap::new();
-    let mut bytes = 0;
+    let (mut pair_bytes, mut has_kubernetes_objects) = (0, false);
     file.visit(keys, &mut |revision, pair| {
-        bytes += (revision.len() + pair.len()) as u64;
+        pair_bytes += (revision.len() + pair.len()) as u64;
         // A tombstone has no lease, so a deleted key no longer counts as referring to a missing lease.
-        let KeyValue { key, lease, .. } = decode(file, pair)?;
+        let KeyValue { key, value, lease, .. } = decode(file, pair)?;
+        has_kubernetes_objects = has_kubernetes_objects || is_kubernetes_object(&value);
         if lease != 0 && !known.contains(&LeaseId(lease)) {
             missing.insert(key.to_vec(), LeaseId(lease));
         } else {
@@ -256,7 +273,21 @@ fn scan_keys(
         }
         Ok(())
     })?;
-    Ok((missing.into_values().collect(), bytes))
+    Ok(KeyScan { missing_leases: missing.into_values().collect(), pair_bytes, has_kubernetes_objects })
+}
+
+/// Checks whether a Kubernetes API server wrote a value. The key cannot show that, because `--etcd-prefix` can be any
+/// path, and other applications also use `/registry/`. Protobuf and encrypted values have unique prefixes. JSON, YAML
+/// and CBOR values must also have a `creationTimestamp` and a `uid`, which a stored manifest lacks.
+fn is_kubernetes_object(value: &[u8]) -> bool {
+    const OWN_PREFIXES: [&[u8]; 2] = [b"k8s\0", b"k8s:enc:"];
+    const SHARED_PREFIXES: [&[u8]; 4] =
+        [br#"{"kind":"#, br#"{"apiVersion":"#, b"apiVersion: ", b"\xd9\xd9\xf7"];
+    let contains = |field: &[u8]| value.windows(field.len()).any(|part| part == field);
+    OWN_PREFIXES.iter().any(|prefix| value.starts_with(prefix))
+        || (SHARED_PREFIXES.iter().any(|prefix| value.starts_with(prefix))
+            && contains(b"creationTimestamp")
+            && contains(b"uid"))
 }
 
 pub(super) fn decode<M: Message + Default>(file: &File, bytes: Bytes) -> Result<M, Error> {

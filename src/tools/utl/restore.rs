@@ -6,7 +6,7 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 
 use super::{Error, only_file, warn};
-use crate::backup::MAX_FILE_BUMP;
+use crate::backup::{MAX_FILE_BUMP, REVISION_STEP};
 use crate::config::{self, Config, Invocation};
 use crate::server;
 use crate::state::etcd_files::{self, Restore, check_digest_with_progress};
@@ -24,9 +24,9 @@ pub(crate) struct RestoreOptions {
     #[arg(long, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     skip_hash_check: bool,
-    /// Amount to add to the snapshot's revision.
-    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=MAX_FILE_BUMP.cast_unsigned()))]
-    bump_revision: u64,
+    /// Amount to add to the snapshot's revision. Default: 1000000000 if it holds Kubernetes objects, otherwise 0.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(..=MAX_FILE_BUMP.cast_unsigned()))]
+    bump_revision: Option<u64>,
     /// Mark all earlier revisions as compacted; required with --bump-revision.
     #[arg(long, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -107,7 +107,7 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
     if options.initial_memory_map_size.is_some() {
         warn("--initial-memory-map-size has no effect, because Decklog does not use bbolt");
     }
-    match (options.bump_revision, options.mark_compacted) {
+    match (options.bump_revision.unwrap_or(0), options.mark_compacted) {
         (1.., false) => return Err(Error::BumpWithoutMark),
         (0, true) => return Err(Error::MarkWithoutBump),
         _ => {}
@@ -116,14 +116,19 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
     // Verifying the snapshot reads the whole file. It runs inside `server::restore`, after the directory is marked as
     // being restored, so that an interrupted restore is detected later.
     server::restore(&config, |store, position, members| {
-        let bump = options.mark_compacted.then_some(options.bump_revision.cast_signed());
         // Open and verify the file concurrently, so that it is read from disk only once. A digest mismatch is reported
         // first, because it explains any other error.
         let state = std::thread::scope(|threads| {
-            let opening = threads.spawn(|| Restore::open(file, bump));
+            let opening = threads.spawn(|| open(file, options.bump_revision));
             let checked = if options.skip_hash_check { Ok(()) } else { check_file(file) };
             checked.and(opening.join().expect("reading a file does not panic"))
         })?;
+        if options.bump_revision.is_none() && state.is_bumped() {
+            warn(&format!(
+                "the snapshot holds Kubernetes objects, so the revision is increased by {REVISION_STEP} and marked \
+                 compacted; restore all members in the same way, and then restart the API servers"
+            ));
+        }
         for lease in state.missing_leases() {
             warn(&format!("keys refer to the missing lease {:016x}; they stay until you revoke it", lease.0));
         }
@@ -139,6 +144,16 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
         );
     }
     Ok(format!("restored {} to {}\n", file.display(), config.data_dir.display()))
+}
+
+/// Opens a snapshot with the value of `--bump-revision`. Kubernetes caches objects by revision, so its watches would
+/// silently miss writes that reuse one. The default bump is a constant, so that all members reach the same revision.
+fn open(file: &Path, bump: Option<u64>) -> Result<Restore, etcd_files::Error> {
+    match bump {
+        None => Restore::open_bumping_kubernetes(file, REVISION_STEP),
+        Some(0) => Restore::open(file, None),
+        Some(bump) => Restore::open(file, Some(bump.cast_signed())),
+    }
 }
 
 /// Verifies a snapshot file's digest, and shows the progress.

@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::{CompactionRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
+use decklog::wire::etcdserverpb::{
+    CompactionRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
+};
 use decklog::wire::usage::SpaceRequest;
 use decklog::wire::usage::usage_client::UsageClient;
 
@@ -85,6 +87,31 @@ async fn bumped_revision_gives_the_same_hash_as_etcd() {
         source = Server::launch(restored.stop().await).await;
         assert_eq!(read_state(&source).await, read_state(&expected).await, "{flags}");
         assert_eq!(status(&save(&source))["totalKey"], status(&save(&expected))["totalKey"]);
+    }
+}
+
+#[tokio::test]
+async fn revisions_of_kubernetes_are_not_reused() {
+    const BILLION: i64 = 1_000_000_000;
+    const PROTOBUF: &str = "k8s\0\x12\x00";
+    const JSON: &str = r#"{"kind":"Pod","apiVersion":"v1","metadata":{"uid":"1","creationTimestamp":"2026-01-01T00:00:00Z"}}"#;
+    for (key, value, flags, bump) in [
+        ("/custom/pods/a", PROTOBUF, "", BILLION),
+        ("/custom/secrets/a", "k8s:enc:aesgcm:v1:key:", "", BILLION),
+        ("/custom/pods/a", JSON, "", BILLION),
+        ("/registry/pods/a", r#"{"kind":"service","address":"10.0.0.1"}"#, "", 0),
+        ("/registry/pods/a", PROTOBUF, "--bump-revision=0", 0),
+        ("/registry/pods/a", PROTOBUF, "--bump-revision=7 --mark-compacted", 7),
+    ] {
+        let source = Server::start(decklog_program(), &[]).await;
+        let request = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
+        KvClient::new(source.channel.clone()).put(request).await.expect("written");
+        let revision = put(&source, "other", 0).await;
+        let restored = restore((decklog_program(), decklog_program()), &save(&source), flags).await;
+        assert_eq!(put(&restored, "next", 0).await, revision + bump + 1, "{value:?} {flags}");
+        let range = RangeRequest { key: key.into(), revision, ..RangeRequest::default() };
+        let old = KvClient::new(restored.channel.clone()).range(range).await;
+        assert_eq!(old.is_err_and(|status| status.message().ends_with("has been compacted")), bump > 0);
     }
 }
 
