@@ -30,6 +30,8 @@ pub(crate) struct BackupSummary {
 pub(crate) struct TimelineSummary {
     pub number: u64,
     pub cluster: Option<u64>,
+    /// ID of the newest encryption key that the timeline is known to use.
+    pub key: Option<u64>,
     /// Number of the timeline's newest segment. It grows while the cluster runs, even without client writes.
     pub last_segment: u64,
     /// Number of unreadable segments at the end of the timeline.
@@ -68,6 +70,10 @@ pub(crate) struct TimelineEnd {
     pub timeline: u64,
     pub cluster: Option<u64>,
     pub segment: u64,
+    /// ID of the timeline's encryption key. Only a restored member's state file records it, so that the member still
+    /// knows that it needs a key if the timeline becomes unreadable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -189,6 +195,7 @@ impl BackupSummary {
             timeline: timeline.number,
             cluster: timeline.cluster,
             segment: timeline.last_segment,
+            key: timeline.key,
         };
         self.timelines.iter().map(end).collect()
     }

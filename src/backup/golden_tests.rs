@@ -19,7 +19,7 @@ fn segment_header() {
         checked_after: Some(26),
         running_time: Some(27),
     };
-    let replaces = vec![TimelineEnd { timeline: 29, cluster: Some(30), segment: 31 }];
+    let replaces = vec![TimelineEnd { timeline: 29, cluster: Some(30), segment: 31, key: None }];
     let header = SegmentHeader {
         cluster: "c".into(),
         run: 1,

@@ -136,15 +136,20 @@ impl Archive {
         })
     }
 
+    /// Returns the ID of the key that encrypts a full backup, or `None` if it is not encrypted.
+    pub fn full_backup_key(&self, timeline: u64, number: u64) -> Result<Option<String>, Error> {
+        Ok(self.manifest(timeline, number)?.key().map(str::to_owned))
+    }
+
     /// Returns the key ID of the first encrypted full backup after segment `number` whose manifest is intact, or `None`
     /// if there is none.
     pub fn full_backup_key_after(&self, timeline: u64, number: u64) -> Result<Option<String>, Error> {
         for full_backup in
             self.full_backup_numbers(timeline)?.into_iter().filter(|full_backup| *full_backup > number)
         {
-            match self.manifest(timeline, full_backup) {
-                Ok(manifest) if manifest.key().is_some() => return Ok(manifest.key().map(str::to_owned)),
-                Ok(_) => {}
+            match self.full_backup_key(timeline, full_backup) {
+                Ok(Some(key)) => return Ok(Some(key)),
+                Ok(None) => {}
                 Err(error) if error.is_unreadable() => return Err(error),
                 Err(error) => warn_about(&error.into_defect()?),
             }

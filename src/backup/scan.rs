@@ -45,8 +45,11 @@ impl Timeline {
     /// Summarizes the timeline from object names and headers alone.
     fn summary(&self) -> TimelineSummary {
         let head = self.head.as_ref();
+        let full_backups = self.spans.iter().flat_map(|span| &span.full_backups);
+        let keys = full_backups.map(|full_backup| &full_backup.key).chain(head.map(|head| &head.key));
         TimelineSummary {
             number: self.number,
+            key: keys.flatten().next_back().and_then(|key| u64::from_str_radix(key, 16).ok()),
             cluster: head.and_then(|head| head.cluster()),
             last_segment: self.last_segment,
             unread_segments: self.last_segment - head.map_or(0, |head| head.number),

@@ -51,9 +51,9 @@ pub(crate) struct SegmentAppender {
     retention: Duration,
     segment_bytes: usize,
     last_rejection: Option<Rejection>,
-    /// Whether this writer has tried to write the backup state file since startup. The file is written once even if
+    /// Whether this writer has written `backup_state` to its file. The file is written once after startup even if
     /// unchanged, because a file from an earlier release lacks the fingerprint that detects copies.
-    has_tried_to_persist: bool,
+    is_state_persisted: bool,
     known_head: KnownHead,
 }
 
@@ -101,7 +101,7 @@ impl SegmentAppender {
             not_before: Duration::ZERO,
             last_rejection: None,
             backup_state,
-            has_tried_to_persist: false,
+            is_state_persisted: false,
             lineage,
             known_head: KnownHead::default(),
         }
@@ -163,6 +163,7 @@ impl SegmentAppender {
     }
 
     /// Records `segment` as this cluster's newest segment, and persists its timeline and key ID if they have changed.
+    /// A failed write is retried at the next call.
     pub fn record_head(&mut self, segment: &Segment) {
         if self.known_head.digest != segment.digest {
             self.known_head = KnownHead { digest: segment.digest.clone(), since: self.uptime() };
@@ -174,12 +175,13 @@ impl SegmentAppender {
             ..MemberLineage::default()
         };
         let has_changed = self.backup_state.as_ref() != Some(&backup_state);
-        if !self.has_tried_to_persist || has_changed {
-            if let Err(error) = self.recorder.host.write_backup_state(&backup_state) {
-                self.monitor.report_failure("cannot record the backup state in the data directory", &error);
+        if !self.is_state_persisted || has_changed {
+            let written = self.recorder.host.write_backup_state(&backup_state);
+            if let Err(error) = &written {
+                self.monitor.report_failure("cannot record the backup state in the data directory", error);
             }
             self.backup_state = Some(backup_state);
-            self.has_tried_to_persist = true;
+            self.is_state_persisted = written.is_ok();
         }
     }
 

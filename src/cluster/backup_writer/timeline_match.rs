@@ -143,7 +143,7 @@ impl TimelineMatcher<'_> {
         let mut next_timeline: u64 = 1;
         let mut candidate = None;
         let mut ancestor = None;
-        let mut any_key = None;
+        let mut others = Vec::new();
         for (age, timeline) in self.archive.timelines()?.into_iter().rev().enumerate() {
             let newest = self.archive.last_segment(timeline).map_err(Error::from);
             let outcome =
@@ -156,6 +156,7 @@ impl TimelineMatcher<'_> {
                 Ok(None) => {
                     let has_full_backups = !self.archive.full_backup_numbers(timeline)?.is_empty();
                     next_timeline = next_timeline.max(timeline + u64::from(has_full_backups));
+                    others.extend(has_full_backups.then_some((timeline, None)));
                     continue;
                 }
                 Err(Error::Archive(error)) if error.is_unreadable() => {
@@ -167,30 +168,53 @@ impl TimelineMatcher<'_> {
                 Err(error) => return Err(error),
             };
             next_timeline = next_timeline.max(timeline + 1);
+            others.push((timeline, matched.as_ref().map(|(head, _)| head.clone())));
             match matched {
-                Some((head, TimelineMatch::Ancestor)) => {
-                    any_key = any_key.or(head.key.clone());
-                    ancestor = ancestor.or(Some(head));
-                }
+                Some((head, TimelineMatch::Ancestor)) => ancestor = ancestor.or(Some(head)),
                 Some((head, TimelineMatch::Proven)) => return Ok(Continuation::Unbroken(head)),
-                Some((head, TimelineMatch::Foreign)) => any_key = any_key.or(head.key),
+                Some((_, TimelineMatch::Foreign)) => {}
                 matched => candidate = candidate.or(matched),
             }
         }
-        let continuation = match (candidate, any_key) {
-            (Some((Segment { key: Some(key), .. }, TimelineMatch::Locked)), _) => {
+        let continuation = match candidate {
+            Some((Segment { key: Some(key), .. }, TimelineMatch::Locked)) => {
                 return Err(Error::MissingKey(key));
             }
-            (Some((head, _)), _) => Continuation::AfterGap(head),
-            // Another timeline is encrypted, and this cluster may have been restored from it. Without a key, this
-            // member would save the same data unencrypted.
-            (None, Some(key)) if self.archive.key_id().is_none() => return Err(Error::MissingKey(key)),
-            (None, _) => Continuation::NewTimeline { timeline: next_timeline, ancestor },
+            Some((head, _)) => Continuation::AfterGap(head),
+            None => {
+                others
+                    .into_iter()
+                    .try_for_each(|(timeline, head)| self.check_may_write_beside(timeline, head))?;
+                Continuation::NewTimeline { timeline: next_timeline, ancestor }
+            }
         };
         // Catch up with the leader first, so that a member that is partitioned or has just joined does not back up its
         // stale state as current.
         self.recorder.catch_up()?;
         Ok(continuation)
+    }
+
+    /// Fails if this member has no key although `timeline` is encrypted. This cluster may have been restored from that
+    /// timeline, and would save the same data unencrypted. `head` is its newest intact segment, if one was found.
+    ///
+    /// Damaged segments hide their key, so the restore's record and the timeline's full backups are asked too.
+    fn check_may_write_beside(&self, timeline: u64, head: Option<Segment>) -> Result<(), Error> {
+        if self.archive.key_id().is_some() {
+            return Ok(());
+        }
+        let recorded =
+            self.lineage.replaces.iter().find(|end| end.timeline == timeline).and_then(|end| end.key);
+        if let Some(key) = head.map_or(recorded.map(|key| format!("{key:016x}")), |head| head.key) {
+            return Err(Error::MissingKey(key));
+        }
+        for number in self.archive.full_backup_numbers(timeline)?.into_iter().rev() {
+            match self.archive.full_backup_key(timeline, number) {
+                Ok(Some(key)) => return Err(Error::MissingKey(key)),
+                Ok(None) => break,
+                Err(error) => drop(error.into_defect()?),
+            }
+        }
+        Ok(())
     }
 
     /// Checks whether an unreadable timeline may belong to this cluster. If so, the member must wait, because starting

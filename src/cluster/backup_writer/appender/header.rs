@@ -35,13 +35,15 @@ impl SegmentAppender {
     }
 
     fn origin(&self, ancestor: Option<&Segment>) -> TimelineOrigin {
-        let mut replaces = self.lineage.replaces.clone();
+        let mut replaces: Vec<_> =
+            self.lineage.replaces.iter().map(|end| TimelineEnd { key: None, ..*end }).collect();
         if let Some(head) = ancestor {
             replaces.extend(head.header.origin.iter().flat_map(|origin| &origin.replaces));
             replaces.push(TimelineEnd {
                 timeline: head.timeline,
                 cluster: head.cluster(),
                 segment: head.number,
+                key: None,
             });
         }
         TimelineOrigin {

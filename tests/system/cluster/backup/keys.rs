@@ -1,9 +1,14 @@
 //! Tests with members whose encryption keys differ from the backup's. No member may add objects that use a different
 //! key, or unencrypted objects, to an encrypted backup.
 
-use super::{Backup, KEY, OTHER_KEY, put};
+use std::fs;
+use std::path::Path;
+
+use super::damage::{damage_object, segment};
+use super::{Backup, KEY, OTHER_KEY, fixture, put};
 use crate::cluster::members::{Cluster, Options};
-use crate::support::server::{Launch, Server};
+use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::until;
 
 /// The backup continues even while a member without the key is the leader.
 #[tokio::test]
@@ -50,7 +55,7 @@ async fn a_lost_key_file_never_disables_encryption() {
     restored.variables.clear();
     assert!(Server::launch(restored).await.wait_for_log(text).await);
     assert!(!backup.path("timeline-2").exists());
-    std::fs::remove_dir_all(&backup.url).expect("the backup exists");
+    fs::remove_dir_all(&backup.url).expect("the backup exists");
     launch.variables.clear();
     assert!(Server::launch(launch).await.wait_for_log(text).await);
     assert!(!backup.path("timeline-1").exists());
@@ -69,4 +74,57 @@ async fn a_backup_that_got_a_key_verifies() {
     backup.wait_until_saved(1, put(&server, "key", "secret").await).await;
     backup.verify().await.succeeds_with(&["are not encrypted; restore them without the key file", "intact"]);
     assert_eq!(backup.restored_state(&[]).await.texts(), ["key=secret"]);
+}
+
+fn overwrite_all_files(directory: &Path) {
+    for entry in fs::read_dir(directory).expect("the directory exists") {
+        let path = entry.expect("an entry").path();
+        if path.is_dir() { overwrite_all_files(&path) } else { fs::write(path, "junk").expect("written") }
+    }
+}
+
+#[tokio::test]
+async fn a_restored_member_needs_the_key_although_the_backup_is_damaged() {
+    let unreadable_head: fn(&Backup) = |backup| damage_object(backup, &segment(13), "unreadable");
+    let junk_segments: fn(&Backup) = |backup| overwrite_all_files(&backup.path("timeline-1/log"));
+    let no_segments: fn(&Backup) =
+        |backup| fs::remove_dir_all(backup.path("timeline-1/log")).expect("removed");
+    let only_junk: fn(&Backup) = |backup| overwrite_all_files(&backup.path("timeline-1"));
+    // A member that was restored through a snapshot file, or joined later, has no record of the restore.
+    for (damage, has_record) in
+        [(unreadable_head, true), (junk_segments, false), (no_segments, false), (only_junk, true)]
+    {
+        let backup = fixture::unpack("encrypted");
+        let mut launch = Launch::new(decklog_program(), &[&format!("--backup-to={}", backup.url)]);
+        backup.restore_member(&launch, &[]).await.succeeds_with(&["Restored "]);
+        if !has_record {
+            fs::remove_file(launch.data_dir().join("member/backup.json")).expect("the restore wrote it");
+        }
+        damage(&backup);
+        let mut server = Server::launch(launch).await;
+        let is_refused = server.wait_for_log("the key 6930a35726d81108, which this member lacks").await;
+        assert!(is_refused && !backup.path("timeline-2").exists(), "{}", server.launch.log());
+
+        let empty = Backup::in_dir();
+        launch = server.stop().await;
+        launch.more_flags.clear();
+        empty.enable(&mut launch);
+        assert!(Server::launch(launch).await.wait_for_log("wrote a full backup").await);
+    }
+}
+
+/// Without its state file, a member would not notice that its key file is gone.
+#[tokio::test]
+async fn a_failed_write_of_the_backup_state_is_retried() {
+    let backup = Backup::in_dir();
+    let mut launch = Server::start(decklog_program(), &[]).await.stop().await;
+    let (file, obstacle) =
+        ["backup.json", "backup.json.new"].map(|name| launch.data_dir().join("member").join(name)).into();
+    fs::create_dir(&obstacle).expect("the directory is created");
+    backup.enable(&mut launch);
+    let mut server = Server::launch(launch).await;
+    assert!(server.wait_for_log("cannot record the backup state").await, "{}", server.launch.log());
+    fs::remove_dir(&obstacle).expect("the directory exists");
+    put(&server, "key", "value").await;
+    until("the state is recorded", async || file.exists()).await;
 }
