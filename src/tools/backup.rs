@@ -56,7 +56,7 @@ enum Command {
     List(Query),
     /// Check backup objects and hashes, and test the latest restore point in a temporary directory.
     #[command(after_help = examples(&["decklog backup verify s3://backups/prod"]))]
-    Verify(Query),
+    Verify(verify::Flags),
     /// Show when keys, users and roles were written or deleted.
     #[command(after_help = examples(&[
         r#"decklog backup changes s3://backups/prod --prefix /app/ --since "2h ago""#,
@@ -105,6 +105,8 @@ enum Error {
     Archive(#[from] backup::Error),
     #[error(transparent)]
     Choice(#[from] choice::Error),
+    #[error(transparent)]
+    Findings(#[from] findings::Error),
     #[error(transparent)]
     Packed(#[from] packed::Error),
     #[error(transparent)]
@@ -246,9 +248,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
         Command::List(Query { source, output }) => {
             open(&source).and_then(|backup| list::run(&backup, output))
         }
-        Command::Verify(Query { source, output }) => {
-            open(&source).and_then(|backup| verify::run(&backup, output))
-        }
+        Command::Verify(flags) => open(&flags.query.source).and_then(|backup| verify::run(&backup, &flags)),
         Command::Changes { source, filter } => {
             open(&source).and_then(|backup| changes::run(&backup, &filter))
         }

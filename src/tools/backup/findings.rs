@@ -1,15 +1,31 @@
 //! Formats the findings of `decklog backup list` and `decklog backup verify`, as text or JSON.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde_json::{Value, json};
 
 use super::times::{describe_point, format_rfc3339};
-use super::{Error, fail_on_faults, print_line};
-use crate::backup::{FullBackup, RestorePoint, Span, Timeline};
+use super::{fail_on_faults, print_line};
+use crate::backup::{self, FullBackup, ObjectDefect, RestorePoint, Span, Timeline};
 use crate::tools::output::OutputArguments;
 use crate::tools::table;
+
+/// The reasons to fail although no damage was found.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error("the backup was not fully checked; repeat the command with its keys in --backup-key-file")]
+    MissingKey,
+    #[error("the backup was not checked; repeat the command without a key file")]
+    UnneededKey,
+    #[error(
+        "the backup is intact, but old: it ends {age} ago, with {}. It can still be restored. If the cluster is \
+         running, see the log of its members or backup follower; to check an archive, pass --timeline {timeline}",
+        describe_point(end)
+    )]
+    Old { timeline: u64, end: RestorePoint, age: String },
+}
 
 pub(super) enum BackupFinding<'a> {
     /// Starts a timeline's section: the findings that follow refer to it.
@@ -17,11 +33,14 @@ pub(super) enum BackupFinding<'a> {
     /// An unbroken range of restore points.
     Span(&'a Span),
     Remark(RemarkKind, &'a str),
+    /// The named object cannot be checked, because its encryption does not match the key file.
+    KeyMismatch(&'a str, &'a ObjectDefect),
 }
 
 #[derive(Clone, Copy)]
 pub(super) enum RemarkKind {
     Fault,
+    Key,
     Gap,
     Clock,
     Note,
@@ -33,14 +52,25 @@ pub(super) enum RemarkKind {
 pub(super) struct FindingPrinter {
     output: OutputArguments,
     timelines: RefCell<Vec<Value>>,
+    /// The key IDs whose mismatch has been reported. `None` stands for unencrypted objects.
+    mismatched_keys: RefCell<BTreeSet<Option<String>>>,
 }
 
 impl FindingPrinter {
     pub fn new(output: OutputArguments) -> Self {
-        Self { output, timelines: RefCell::default() }
+        Self { output, timelines: RefCell::default(), mismatched_keys: RefCell::default() }
     }
 
     pub fn add(&self, finding: BackupFinding<'_>) {
+        if let BackupFinding::KeyMismatch(_, defect) = finding {
+            let key = match defect {
+                ObjectDefect::NoKey(key) | ObjectDefect::WrongKey(key) => Some(key.clone()),
+                _ => None,
+            };
+            if !self.mismatched_keys.borrow_mut().insert(key) {
+                return;
+            }
+        }
         if !self.output.is_json() {
             return print_line(&finding.to_string());
         }
@@ -55,19 +85,43 @@ impl FindingPrinter {
                     .push(json!({ "timeline": number, "cluster": cluster, "spans": [], "remarks": [] }));
             }
             BackupFinding::Span(span) => ("spans", span_json(span)),
-            BackupFinding::Remark(kind, text) => {
-                ("remarks", json!({ "kind": kind.label().to_lowercase(), "text": text }))
+            BackupFinding::Remark(kind, text) => ("remarks", remark_json(kind, text)),
+            BackupFinding::KeyMismatch(name, defect) => {
+                ("remarks", remark_json(RemarkKind::Key, &format!("{name} {defect}")))
             }
         };
         let items = timelines.last_mut().and_then(|timeline| timeline[list].as_array_mut());
         items.expect("a timeline comes before its findings").push(item);
     }
 
-    /// Prints the collected JSON, if requested, and fails if `faults` is not zero.
-    pub fn finish(self, faults: usize) -> Result<(), Error> {
-        let report = json!({ "ok": faults == 0, "timelines": self.timelines.into_inner() });
+    /// Fails if `faults` is not zero, or if an object could not be checked with the given keys.
+    pub fn verdict(&self, faults: usize) -> Result<(), super::Error> {
+        fail_on_faults(faults)?;
+        match self.mismatched_keys.borrow().last() {
+            Some(Some(_)) => Err(Error::MissingKey.into()),
+            Some(None) => Err(Error::UnneededKey.into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Prints the JSON object `report` with the findings added, if JSON was requested, and returns `verdict`.
+    pub fn finish(self, verdict: Result<(), super::Error>, mut report: Value) -> Result<(), super::Error> {
+        report["ok"] = verdict.is_ok().into();
+        report["timelines"] = self.timelines.into_inner().into();
         let printed = super::print(&self.output.render(String::new, || report));
-        fail_on_faults(faults).and(printed)
+        verdict.and(printed)
+    }
+}
+
+impl<'a> BackupFinding<'a> {
+    /// Returns the finding for `error` if the key file explains it. An unencrypted object in a backup that also has
+    /// encrypted ones remains a fault, because a writer without the key may have planted it.
+    pub fn key_mismatch(error: &'a backup::Error, timelines: &[Timeline]) -> Option<Self> {
+        let backup::Error::Unusable { name, defect } = error else { return None };
+        let mut spans = timelines.iter().flat_map(|timeline| &timeline.spans);
+        let is_suspect = matches!(defect, ObjectDefect::NotEncrypted)
+            && spans.any(|span| newest_full_backup(span).key.is_some());
+        (error.is_key_mismatch() && !is_suspect).then_some(Self::KeyMismatch(name, defect))
     }
 }
 
@@ -79,6 +133,7 @@ impl RemarkKind {
     fn label(self) -> &'static str {
         match self {
             Self::Fault => "FAULT",
+            Self::Key => "KEY",
             Self::Gap => "GAP",
             Self::Clock => "CLOCK",
             Self::Note => "note",
@@ -115,8 +170,13 @@ impl fmt::Display for BackupFinding<'_> {
                 )
             }
             Self::Remark(kind, text) => write!(f, "  {}: {text}", kind.label()),
+            Self::KeyMismatch(name, defect) => write!(f, "  {}: {name} {defect}", RemarkKind::Key.label()),
         }
     }
+}
+
+fn remark_json(kind: RemarkKind, text: &str) -> Value {
+    json!({ "kind": kind.label().to_lowercase(), "text": text })
 }
 
 fn span_json(span: &Span) -> Value {

@@ -1,5 +1,7 @@
 //! `decklog backup list`, which shows the available restore points as determined from object names and headers.
 
+use serde_json::json;
+
 use super::choice::describe_last_point;
 use super::findings::RemarkKind::{Fault, Gap, Note};
 use super::findings::{BackupFinding, FindingPrinter};
@@ -16,7 +18,8 @@ pub(super) fn run(backup: &OpenBackup, output: OutputArguments) -> Result<(), Er
     for timeline in backup.selected_timelines() {
         faults += show(timeline, &|finding| printer.add(finding)) + check_keys(backup, timeline, &printer)?;
     }
-    printer.finish(faults)
+    let verdict = printer.verdict(faults);
+    printer.finish(verdict, json!({}))
 }
 
 /// Passes a timeline's ranges of restore points, gaps and faults to `emit`. Returns the number of faults.
@@ -78,8 +81,12 @@ fn check_keys(backup: &OpenBackup, timeline: &Timeline, printer: &FindingPrinter
         if let Err(error) =
             reader_for(backup, timeline, span).recorded_hash(&span.full_backups[span.full_backups.len() - 1])
         {
-            printer.add(Fault.with(&error.into_defect()?.to_string()));
-            faults += 1;
+            if let Some(mismatch) = BackupFinding::key_mismatch(&error, &backup.timelines) {
+                printer.add(mismatch);
+            } else {
+                printer.add(Fault.with(&error.into_defect()?.to_string()));
+                faults += 1;
+            }
         }
     }
     Ok(faults)

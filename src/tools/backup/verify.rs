@@ -1,18 +1,20 @@
 //! `decklog backup verify`, which checks a backup by restoring it. With each full backup, the server recorded a hash of
 //! its state. Replaying the previous full backup and the segments in between must produce that hash. The latest restore
-//! point is also restored into a real store.
+//! point is also restored into a real store, and must be recent.
 
 use std::thread;
 use std::time::Duration;
 
+use clap::Args;
+use serde_json::json;
+
 use super::choice::{self, describe_last_point};
 use super::findings::RemarkKind::{Clock, Fault, Note, Passed};
-use super::findings::{BackupFinding, FindingPrinter};
-use super::times::describe_point;
-use super::{Error, OpenBackup, list, print_line, scratch};
-use crate::backup::{self, Archive, Bounds, FullBackup, Replay, Span, Timeline, state_hash};
+use super::findings::{self, BackupFinding, FindingPrinter};
+use super::times::{describe_point, format_interval};
+use super::{Error, OpenBackup, Query, list, print_line, scratch};
+use crate::backup::{self, Archive, Bounds, FullBackup, Replay, RestorePoint, Span, Timeline, state_hash};
 use crate::storage::disk::make_directory;
-use crate::tools::output::OutputArguments;
 use crate::tools::temporary::TemporaryDir;
 use crate::tools::terminal;
 
@@ -21,6 +23,31 @@ use crate::tools::terminal;
 const GRACE_SECONDS: i64 = 10;
 /// How many times a timeline is checked before giving up, if a running server keeps pruning everything that was listed.
 const ATTEMPTS: usize = 4;
+/// Even an idle cluster extends its backup every minute, so a backup that is older than this has stopped.
+const DEFAULT_MAX_AGE: Duration = Duration::from_secs(3600);
+
+#[derive(Args)]
+pub(super) struct Flags {
+    #[command(flatten)]
+    pub query: Query,
+    /// Fail if the backup ends longer ago than this. Default: 1h, or no limit with --timeline.
+    #[arg(long, value_name = "DURATION", value_parser = parse_age)]
+    max_age: Option<Duration>,
+}
+
+/// The result of the verification of one timeline.
+struct Outcome {
+    timeline: u64,
+    faults: usize,
+    restored: Option<RestoredState>,
+}
+
+/// The newest state of a timeline that was restored successfully.
+struct RestoredState {
+    /// The restore point, with the last time at which the cluster is known to have had this state.
+    end: RestorePoint,
+    keys: usize,
+}
 
 /// The state of the verification of one timeline.
 pub(super) struct TimelineCheck<'a> {
@@ -28,30 +55,55 @@ pub(super) struct TimelineCheck<'a> {
     timeline: &'a Timeline,
     emit: &'a dyn Fn(BackupFinding<'_>),
     pub faults: usize,
+    /// Whether an object could not be checked, because its encryption does not match the key file.
+    pub has_key_mismatch: bool,
+    restored: Option<RestoredState>,
     /// The newest state replayed so far, and the `Archive` (with or without keys) that can read it.
     newest: Option<(Archive, Replay)>,
 }
 
-pub(super) fn run(backup: &OpenBackup, output: OutputArguments) -> Result<(), Error> {
+pub(super) fn run(backup: &OpenBackup, flags: &Flags) -> Result<(), Error> {
+    let output = flags.query.output;
     let printer = FindingPrinter::new(output);
-    let mut faults = 0;
+    let mut outcomes = Vec::new();
     for timeline in backup.selected_timelines() {
-        faults += verify(backup, timeline, &|finding| printer.add(finding))?;
+        outcomes.push(verify(backup, timeline, &|finding| printer.add(finding))?);
     }
-    if faults == 0 && !output.is_json() {
+    let mut verdict = printer.verdict(outcomes.iter().map(|outcome| outcome.faults).sum());
+    let mut report = json!({ "age_seconds": null, "revision": null, "keys": null });
+    // Earlier timelines have ended on purpose, so only the one that was extended last must be recent.
+    let restored = outcomes.iter().filter_map(|outcome| Some((outcome.timeline, outcome.restored.as_ref()?)));
+    if let Some((timeline, &RestoredState { end, keys })) = restored.max_by_key(|(_, state)| state.end.time) {
+        let age = Duration::from_micros(backup.now.saturating_sub(end.time).max(0).cast_unsigned());
+        report = json!({ "age_seconds": age.as_secs(), "revision": end.revision, "keys": keys });
+        let max_age = flags.max_age.or(backup.selected_timeline.is_none().then_some(DEFAULT_MAX_AGE));
+        if verdict.is_ok() && max_age.is_some_and(|max_age| age > max_age) {
+            let age = format_interval(end.time, backup.now);
+            verdict = Err(findings::Error::Old { timeline, end, age }.into());
+        }
+    }
+    if verdict.is_ok() && !output.is_json() {
         print_line("The backup is intact.");
     }
-    printer.finish(faults)
+    printer.finish(verdict, report)
 }
 
-/// Verifies one timeline, and starts over with a new listing if a server prunes it meanwhile. Returns the number of
-/// faults.
-fn verify(backup: &OpenBackup, listed: &Timeline, emit: &dyn Fn(BackupFinding<'_>)) -> Result<usize, Error> {
+/// Parses `--max-age`. Case is ignored, because reading `30M` as months would disable the check.
+fn parse_age(text: &str) -> Result<Duration, humantime::DurationError> {
+    humantime::parse_duration(&text.to_ascii_lowercase())
+}
+
+/// Verifies one timeline, and starts over with a new listing if a server prunes it meanwhile.
+fn verify(
+    backup: &OpenBackup,
+    listed: &Timeline,
+    emit: &dyn Fn(BackupFinding<'_>),
+) -> Result<Outcome, Error> {
     let mut relisted = wait_for_full_backup(backup, listed)?;
     for _ in 0..ATTEMPTS {
         let mut check = TimelineCheck::run(backup, relisted.as_ref().unwrap_or(listed), emit)?;
-        if check.restore_newest()? || check.faults > 0 {
-            return Ok(check.faults);
+        if check.restore_newest()? || check.faults > 0 || check.has_key_mismatch {
+            return Ok(Outcome { timeline: listed.number, faults: check.faults, restored: check.restored });
         }
         relisted = Some(backup.archive.timeline(listed.number)?);
     }
@@ -79,7 +131,9 @@ impl<'a> TimelineCheck<'a> {
         timeline: &'a Timeline,
         emit: &'a dyn Fn(BackupFinding<'_>),
     ) -> Result<Self, Error> {
-        let mut check = Self { backup, timeline, emit, faults: list::show(timeline, emit), newest: None };
+        let faults = list::show(timeline, emit);
+        let mut check =
+            Self { backup, timeline, emit, faults, has_key_mismatch: false, restored: None, newest: None };
         for span in &timeline.spans {
             check.check_span(span)?;
         }
@@ -106,6 +160,7 @@ impl<'a> TimelineCheck<'a> {
                 continue;
             };
             match self.unless_pruned(full_backup, error)? {
+                Some(defect) if self.report_key_mismatch(&defect) => {}
                 Some(defect) if intact.is_empty() => self.report_defect(full_backup, &defect),
                 Some(defect) => {
                     self.report_fault(&format!("{defect}; a restore uses an earlier full backup instead"))
@@ -117,6 +172,7 @@ impl<'a> TimelineCheck<'a> {
             if let Err(error) =
                 self.check_change_log(&archive, full_backup, intact.get(index + 1).copied(), span)
                 && let Some(defect) = self.unless_pruned(full_backup, error)?
+                && !self.report_key_mismatch(&defect)
             {
                 self.report_defect(full_backup, &defect);
             }
@@ -186,6 +242,10 @@ impl<'a> TimelineCheck<'a> {
             hashes => hashes?,
         };
         if hash == expected {
+            // The empty segments of an idle cluster extend the timeline without a new restore point.
+            let ends = self.timeline.spans.iter().map(|span| span.end);
+            let end = ends.rev().find(|end| end.is_same_entry(&replay.point)).unwrap_or(replay.point);
+            self.restored = Some(RestoredState { end, keys: replay.keys() });
             (self.emit)(Passed.with(&format!(
                 "restored {description}; keys: {}, hash {}",
                 replay.keys(),
@@ -226,6 +286,16 @@ impl<'a> TimelineCheck<'a> {
             text += &format!("; {}", list::REMEDY);
         }
         self.report_fault(&text);
+    }
+
+    /// Reports `defect` if the key file explains it, and returns whether it does.
+    fn report_key_mismatch(&mut self, defect: &backup::Error) -> bool {
+        let Some(mismatch) = BackupFinding::key_mismatch(defect, &self.backup.timelines) else {
+            return false;
+        };
+        (self.emit)(mismatch);
+        self.has_key_mismatch = true;
+        true
     }
 
     fn report_fault(&mut self, text: &str) {

@@ -155,11 +155,11 @@ fn assert_same(backup: &OpenBackup, replay: &Replay, expected: &ModelState) {
 fn check_verify(world: &SimWorld, backup: &OpenBackup, index: usize) {
     let lines = parking_lot::Mutex::new(Vec::new());
     let emit = |finding: BackupFinding<'_>| lines.lock().push(finding.to_string());
-    let faults =
-        TimelineCheck::run(backup, &backup.timelines[index], &emit).expect("the target works").faults;
-    assert!(faults == 0 || world.scenario == Scenario::Faulty, "{lines:#?}");
+    let check = TimelineCheck::run(backup, &backup.timelines[index], &emit).expect("the target works");
+    let has_passed = check.faults == 0 && !check.has_key_mismatch;
+    assert!(has_passed || world.scenario == Scenario::Faulty, "{lines:#?}");
     assert!(!lines.lock().iter().any(|line| line.contains("do not match the hash")), "{lines:#?}");
-    if faults == 0 {
+    if has_passed {
         let restored = restore(world, backup, PointSelector::Latest);
         assert!(restored.is_ok(), "{restored:?} after {lines:#?}");
     }

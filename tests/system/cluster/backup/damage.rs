@@ -149,7 +149,7 @@ async fn pruning_during_verify_is_no_fault() {
         [manifest].iter().chain(&old_segments).try_for_each(fs::remove_file)?;
         pipe.write_all(&content)
     });
-    backup.verify().await.succeeds_with(&[
+    fixture::verify_archive(&backup).await.succeeds_with(&[
         "was pruned during verification",
         "ok: restored revision 10 ",
         "intact",
@@ -231,8 +231,27 @@ async fn only_the_right_key_opens_a_backup() {
     backup.set_keys(OTHER_KEY);
     let wrong_key = ["manifest is encrypted with the key 6930a35726d81108, which is not in the key file"];
     backup.run(&["backup", "list", "URL"]).await.fails_with(&wrong_key);
-    backup.verify().await.fails_with(&wrong_key).fails_with(&["nothing before it can be restored"]);
+    backup.verify().await.fails_with(&wrong_key);
     backup.restore(&[]).await.fails_with(&wrong_key);
     backup.url = backup.dir.path().join("plain").display().to_string();
     backup.restore(&[]).await.fails_with(&["is not encrypted, but a key was provided"]);
+}
+
+/// The stored backups have three full backups each, in two spans.
+#[tokio::test]
+async fn a_key_mismatch_is_reported_once_and_not_as_damage() {
+    for (name, key, command, text) in [
+        ("encrypted", None, "verify", "provide that key with --backup-key-file"),
+        ("encrypted", Some(OTHER_KEY), "verify", "which is not in the key file"),
+        ("encrypted", Some(OTHER_KEY), "list", "which is not in the key file"),
+        ("plain", Some(OTHER_KEY), "verify", "is not encrypted, but a key was provided"),
+    ] {
+        let mut backup = fixture::unpack(name);
+        backup.variables.clear();
+        key.into_iter().for_each(|key| backup.set_keys(key));
+        let result = backup.run(&["backup", command, "URL"]).await;
+        let output = &result.fails_with(&["repeat the command with"]).text;
+        assert_eq!(output.matches(text).count(), 1, "{output}");
+        assert!(["FAULT", "problems found", "intact"].iter().all(|word| !output.contains(word)), "{output}");
+    }
 }
