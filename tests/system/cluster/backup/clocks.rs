@@ -5,6 +5,8 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
+use serde_json::Value;
+
 use super::{Backup, KEY, OTHER_KEY, now, put};
 use crate::support::libraries::library_or_skip;
 use crate::support::server::{Launch, Server};
@@ -129,4 +131,91 @@ async fn a_time_after_the_end_is_refused() {
     undo.fails_with(&["the backup ends ", " before that time", "with --timeline 1 --revision 2"]);
     assert_eq!(super::state_of(&server).await.texts(), ["key=mistake"]);
     backup.restore(&["--dry-run", "--time=2099-01-01"]).await.fails_with(&["that time is in the future"]);
+}
+
+/// Runs a new cluster whose clock is three days behind, and writes revision 2. Returns the stopped member with its
+/// clock corrected, and a time at which the cluster had that revision.
+async fn write_three_days_ago(backup: &Backup) -> Option<(Launch, String)> {
+    let mut launch = backup.launch(&[]);
+    let clock = Clock::install(&mut launch)?;
+    clock.set_offset(-72 * HOUR);
+    let mut server = Server::launch(launch).await;
+    assert!(server.wait_for_log("wrote a full backup").await);
+    put(&server, "key", "old").await;
+    let time = (chrono::Utc::now() - chrono::TimeDelta::hours(72)).to_rfc3339();
+    backup.wait_until_saved(1, put(&server, "key", "last").await).await;
+    let launch = server.stop().await;
+    clock.set_offset(0);
+    Some((launch, time))
+}
+
+/// Restores the backup as a cluster with another peer URL, which writes timeline 2.
+async fn recover_on_another_host(backup: &Backup) -> Server {
+    let launch = backup.launch(&[]);
+    backup.restore_member(&launch, &[]).await.succeeds_with(&["Restored "]);
+    let mut server = Server::launch(launch).await;
+    assert!(server.wait_for_log("wrote a full backup").await);
+    server
+}
+
+#[tokio::test]
+async fn verify_fails_for_a_backup_that_has_stopped() {
+    let backup = Backup::in_dir();
+    let Some(_stopped) = write_three_days_ago(&backup).await else { return };
+    let verify = async |flags: &[&str]| backup.run(&[&["backup", "verify", "URL"], flags].concat()).await;
+    let old = ["intact, but old: it ends 3days ", "with revision 3 at ", "--timeline 1"];
+    assert!(!verify(&[]).await.fails_with(&old).text.contains("The backup is intact."));
+    verify(&["--timeline=1", "--max-age=30M"]).await.fails_with(&old);
+    for flag in ["--timeline=1", "--max-age=4d"] {
+        verify(&[flag]).await.succeeds_with(&["The backup is intact."]);
+    }
+    let result = verify(&["-w", "json"]).await;
+    let report =
+        serde_json::Deserializer::from_str(&result.fails_with(&old).text).into_iter::<Value>().next();
+    let report = report.expect("a report").expect("JSON");
+    assert_eq!((report["ok"].as_bool(), report["revision"].as_i64()), (Some(false), Some(3)));
+    assert_eq!(
+        (report["age_seconds"].as_i64().map(|age| age / HOUR), report["keys"].as_i64()),
+        (Some(72), Some(1))
+    );
+
+    // Only the newest timeline must be recent, so losing it makes the backup old again.
+    recover_on_another_host(&backup).await.stop().await;
+    verify(&[]).await.succeeds_with(&["The backup is intact."]);
+    fs::remove_dir_all(backup.path("timeline-2")).expect("the timeline exists");
+    verify(&[]).await.fails_with(&old);
+}
+
+#[tokio::test]
+async fn a_recovery_on_other_hosts_needs_no_timeline_once_the_old_cluster_has_stopped() {
+    let backup = Backup::in_dir();
+    let Some((old_member, before)) = write_three_days_ago(&backup).await else { return };
+    let server = recover_on_another_host(&backup).await;
+    put(&server, "key", "new").await;
+    let after = now();
+    backup.wait_until_saved(2, put(&server, "key", "later").await).await;
+    let second = [", timeline 2, keys: 1", "If it is only a test cluster"];
+    backup.restore(&["--dry-run"]).await.succeeds_with(&second);
+    backup.restore(&["--dry-run", "--time", &after]).await.succeeds_with(&second);
+    backup.restore(&["--dry-run", "--time", &before]).await.succeeds_with(&["Found:  revision 2 "]);
+    // The old cluster's own members must not be restored from a timeline that may be a test.
+    backup.restore_member(&old_member, &["--dry-run"]).await.fails_with(&["choose one with --timeline"]);
+}
+
+/// The new cluster has writes before its first full backup, so nothing proves when it started.
+#[tokio::test]
+async fn a_time_before_a_recovery_on_other_hosts_needs_no_timeline() {
+    let backup = Backup::in_dir();
+    let old = backup.serve(&[]).await;
+    put(&old, "key", "good").await;
+    let before = now();
+    backup.wait_until_saved(1, put(&old, "key", "bad").await).await;
+    old.stop().await;
+    let new = backup.restored(&[]).await;
+    put(&new, "key", "new").await;
+    let mut launch = new.stop().await;
+    backup.enable(&mut launch);
+    assert!(Server::launch(launch).await.wait_for_log("wrote a full backup").await);
+    backup.restore(&["--dry-run", "--time", &before]).await.succeeds_with(&["Found:  revision 2 "]);
+    backup.restore(&["--dry-run"]).await.fails_with(&["may have different initial members"]);
 }
