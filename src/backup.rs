@@ -39,7 +39,7 @@ use bytes::Bytes;
 use crate::config::{AwsVariables, BackupLocation};
 use crate::state::{etcd_files, snapshot};
 pub(crate) use catalog::{Span, Timeline};
-pub(crate) use change_log::{FetchedSegment, Segment, SegmentAuthor, SegmentHeader};
+pub(crate) use change_log::{FetchedSegment, Segment, SegmentAuthor, SegmentHeader, SourceState};
 pub(crate) use choice::{
     BackupSummary, RestoreCandidate, RestoreChoice, TimelineEnd, TimelineOrigin, TimelineSummary,
 };
@@ -47,7 +47,7 @@ pub(crate) use dates::{describe_point, format_interval, format_time};
 use destination::ArchiveTarget;
 pub(crate) use destination::block_on;
 pub(crate) use downloads::DownloadRecord;
-pub(crate) use from_snapshot::SnapshotBase;
+pub(crate) use from_snapshot::{SnapshotBase, SnapshotOutline};
 pub(crate) use full_backup::{FullBackup, state_hash};
 use key::BackupKeys;
 pub(crate) use object::MAX_OBJECT_BYTES;
@@ -56,7 +56,7 @@ pub(crate) use objects::ObjectIter;
 pub(crate) use objects::ObjectTarget;
 pub(crate) use point::{MAX_BUMP, MAX_FILE_BUMP, MAX_KNOWN_REVISION, REVISION_STEP, RestoreTarget};
 pub(crate) use records::RestorePoint;
-pub(crate) use replay::{Bounds, Replay};
+pub(crate) use replay::{Bounds, GUESSED_TTL, Replay, guessed_lease};
 pub(crate) use times::{CLOCK_TOLERANCE, ClockRegression, SegmentTimes};
 
 /// Name of the probe object, which a member tries to create twice to verify that the backup target (directory or

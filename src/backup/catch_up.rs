@@ -3,8 +3,6 @@
 //!
 //! A claim is a marker object. No restore reads it, so it can be deleted at any time.
 
-use bytes::Bytes;
-
 use super::{Archive, Error, ObjectDefect, names};
 
 impl Archive {
@@ -17,9 +15,11 @@ impl Archive {
         if !self.has_segment(timeline, segment)? {
             return Err(ObjectDefect::Missing.at(&names::segment(timeline, segment)));
         }
+        // The random ID lets the target tell a retry of this claim from the claim of another process.
+        let id: u64 = rand::random();
         let text =
-            Bytes::from_static(b"decklog backup follow has requested the revisions after this segment.\n");
-        match self.target.create(&names::catch_up(timeline, segment), text) {
+            format!("decklog backup follow has requested the revisions after this segment ({id:016x}).\n");
+        match self.target.create(&names::catch_up(timeline, segment), text.into()) {
             Err(Error::Exists(_)) => return Ok(false),
             created => created?,
         }
@@ -34,6 +34,8 @@ impl Archive {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
     use crate::config::{AwsVariables, BackupLocation};
 

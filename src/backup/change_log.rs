@@ -36,6 +36,19 @@ pub(crate) struct SegmentHeader {
     #[serde(default)]
     pub times: SegmentTimes,
     pub origin: Option<TimelineOrigin>,
+    /// Set only by `decklog backup follow`, and not by that of 0.8.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<SourceState>,
+}
+
+/// What `decklog backup follow` knew about its cluster when it wrote a segment.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct SourceState {
+    /// A raft index that the cluster had committed, and its term at that time. Both are 0 if they are unknown.
+    pub raft_index: u64,
+    pub raft_term: u64,
+    /// Whether the cluster's users, roles or authentication differed from the saved ones.
+    pub has_old_users: bool,
 }
 
 /// The member that wrote a segment. Separate clusters with the same flags have the same member IDs, so the author
@@ -75,6 +88,10 @@ impl Segment {
 
     pub fn is_by_follower(&self) -> bool {
         self.header.author.is_some_and(|author| author.member == SegmentAuthor::FOLLOWER_MEMBER)
+    }
+
+    pub fn has_old_users(&self) -> bool {
+        self.header.source.is_some_and(|source| source.has_old_users)
     }
 
     /// Checks whether this segment starts a new run (a sequence of segments without missing entries), which means that

@@ -8,7 +8,7 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::Error;
+use super::{Error, PROBE};
 use crate::config::{AwsVariables, BackupLocation};
 use directory::BackupDirectory;
 use s3::BackupBucket;
@@ -43,14 +43,23 @@ impl ArchiveTarget {
         })
     }
 
-    /// Creates an object atomically and durably.
+    /// Creates an object atomically and durably. Writers that compete for a name must differ in their content.
     ///
     /// # Errors
     /// `Exists` if the name is taken.
     pub fn create(&self, name: &str, content: Bytes) -> Result<(), Error> {
         match self {
             Self::Directory(directory) => directory.create(name, &content),
-            Self::S3(bucket) => bucket.run(bucket.create(name, content)),
+            Self::S3(bucket) => match bucket.run(bucket.create(name, content.clone())) {
+                // If a response is lost, the PUT is retried, and is then refused because of its own object. Only the
+                // probe is created twice on purpose.
+                Err(Error::Exists(_))
+                    if name != PROBE && self.get(name).is_ok_and(|found| found == content) =>
+                {
+                    Ok(())
+                }
+                created => created,
+            },
         }
     }
 

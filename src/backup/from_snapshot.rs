@@ -9,13 +9,15 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::full_backup::PART_BYTES;
+use super::object::StoredObject;
 use super::records::{self, Effect};
-use super::{Archive, Error, FullBackup, ObjectDefect, Segment};
+use super::{Archive, Error, FullBackup, ObjectDefect, Segment, names};
 use crate::base::hex::hex;
 use crate::base::ids::FullRevision;
+use crate::state::auth::UserDirectory;
 use crate::state::etcd_files::Restore;
 use crate::state::lease::StoredLease;
-use crate::storage::{Table, TableWrite};
+use crate::storage::{StoredChange, Table, TableWrite};
 use crate::wire::KeyValue;
 
 /// A snapshot of the cluster that a change log follows.
@@ -25,6 +27,13 @@ pub(crate) struct SnapshotBase {
     pub earlier: Segment,
 }
 
+/// What `decklog backup follow` keeps of a snapshot, to notice when it needs another one.
+pub(crate) struct SnapshotOutline {
+    pub users: UserDirectory,
+    /// The snapshot's revision, if it has no keys.
+    pub empty_at: Option<i64>,
+}
+
 /// What a full backup must contain, without the values of its keys.
 struct Contents {
     rows: BTreeMap<(Table, Bytes), Bytes>,
@@ -32,7 +41,41 @@ struct Contents {
     puts: Vec<FullRevision>,
 }
 
+impl Archive {
+    /// Reads the outline of the snapshot from which `full_backup` was written. This reads its parts up to the first key.
+    pub fn outline_of(&self, full_backup: &FullBackup) -> Result<SnapshotOutline, Error> {
+        let (mut rows, mut empty_at) = (Vec::new(), Some(full_backup.header.end.revision));
+        'parts: for part in 0..full_backup.header.parts {
+            let name = names::part(full_backup.timeline, full_backup.number, part);
+            let mut effects =
+                StoredObject::<()>::parse(&name, self.target.get(&name)?)?.content(&self.keys)?;
+            while !effects.is_empty() {
+                match records::take_effect(&mut effects).map_err(|reason| Error::damaged(&name, reason))? {
+                    Effect::Row(row) => rows.extend(auth_row(row)),
+                    Effect::Change(_) => {
+                        empty_at = None;
+                        break 'parts;
+                    }
+                }
+            }
+        }
+        let users =
+            UserDirectory::of_rows(rows).map_err(|error| Error::damaged(&full_backup.name(), error))?;
+        Ok(SnapshotOutline { users, empty_at })
+    }
+}
+
 impl SnapshotBase {
+    /// Returns the snapshot's outline, and its most recently written key with the revision of that write.
+    pub fn inspect(&self) -> Result<(SnapshotOutline, Option<(Bytes, i64)>), Error> {
+        let mut live = HashMap::new();
+        self.file.visit_changes(&mut |change| note_change(&mut live, change))?;
+        let newest = live.into_iter().max_by_key(|(_, at)| *at).map(|(key, at)| (key.into(), at.main.0));
+        let users = UserDirectory::of_rows(self.rows().filter_map(auth_row))
+            .map_err(|error| Error::damaged("the snapshot", error))?;
+        Ok((SnapshotOutline { users, empty_at: newest.is_none().then_some(self.file.revision().0) }, newest))
+    }
+
     /// Returns the row changes that turn `logged`, the leases, users and roles according to the change log, into those
     /// of the snapshot.
     pub fn row_corrections(&self, logged: Vec<TableWrite>) -> Vec<TableWrite> {
@@ -101,19 +144,10 @@ impl SnapshotBase {
     /// Makes the first pass. Keys and rows are copied, because a slice would keep its whole page or segment in memory.
     fn contents(&self, archive: &Archive, head: &Segment) -> Result<Contents, Error> {
         let mut rows = BTreeMap::new();
-        let mut live = HashMap::<Box<[u8]>, FullRevision>::new();
+        let mut live = HashMap::new();
         self.visit(archive, head, &mut |effect| {
             match effect {
-                Effect::Change(change) => {
-                    let pair = KeyValue::decode(change.pair)
-                        .map_err(|error| Error::damaged("the snapshot", error))?;
-                    // A pair without a key is only the placeholder of a restore with `--bump-revision`.
-                    if change.tombstone || pair.key.is_empty() {
-                        live.remove(&*pair.key);
-                    } else {
-                        live.insert(Box::from(&*pair.key), change.at);
-                    }
-                }
+                Effect::Change(change) => note_change(&mut live, change)?,
                 Effect::Row(TableWrite { table, key, value: None }) => drop(rows.remove(&(table, key))),
                 Effect::Row(TableWrite { table, key, value: Some(value) }) => {
                     rows.insert((table, Bytes::copy_from_slice(&key)), Bytes::copy_from_slice(&value));
@@ -156,4 +190,22 @@ impl SnapshotBase {
         }
         if previous == head.digest { Ok(()) } else { Err(ObjectDefect::OutOfChain.at(&head.name())) }
     }
+}
+
+/// Updates `live`, which maps each existing key to the revision of its latest put.
+fn note_change(live: &mut HashMap<Box<[u8]>, FullRevision>, change: StoredChange) -> Result<(), Error> {
+    let pair = KeyValue::decode(change.pair).map_err(|error| Error::damaged("the snapshot", error))?;
+    // A pair without a key is only the placeholder of a restore with `--bump-revision`.
+    if change.tombstone || pair.key.is_empty() {
+        live.remove(&*pair.key);
+    } else {
+        live.insert(Box::from(&*pair.key), change.at);
+    }
+    Ok(())
+}
+
+/// Returns a copy of the key and value of `row`, if it belongs to the table of users and roles.
+fn auth_row(row: TableWrite) -> Option<(Bytes, Bytes)> {
+    let value = row.value.filter(|_| row.table == Table::Auth)?;
+    Some((Bytes::copy_from_slice(&row.key), Bytes::copy_from_slice(&value)))
 }

@@ -1,7 +1,7 @@
 //! Pins the JSON header of a change log segment in the continuous backup.
 
 use super::choice::{TimelineEnd, TimelineOrigin};
-use super::{ClockRegression, RestorePoint, SegmentAuthor, SegmentHeader, SegmentTimes};
+use super::{ClockRegression, RestorePoint, SegmentAuthor, SegmentHeader, SegmentTimes, SourceState};
 use crate::tests::golden::assert_round_trip;
 
 #[test]
@@ -30,6 +30,7 @@ fn segment_header() {
         entries_in: Some(9),
         times,
         origin: Some(TimelineOrigin { initial_cluster_hash: 28, replaces, is_from_copy: true }),
+        source: None,
     };
     assert_round_trip(
         &header,
@@ -42,4 +43,10 @@ fn segment_header() {
                 "checked_after":26,"running_time":27},
             "origin":{"founders":28,"replaces":[{"timeline":29,"cluster":30,"segment":31}],"is_of_copy":true}}"#,
     );
+}
+
+#[test]
+fn source_state() {
+    let source = SourceState { raft_index: 1, raft_term: 2, has_old_users: true };
+    assert_round_trip(&source, r#"{"raft_index":1,"raft_term":2,"has_old_users":true}"#);
 }

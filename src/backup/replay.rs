@@ -2,6 +2,7 @@
 //! twice. The first pass verifies them and determines the latest change to each key. The second pass returns those
 //! changes. Values are therefore never retained in memory, and a restored store has no history.
 
+mod leases;
 mod rescue;
 
 use std::collections::{BTreeMap, HashMap};
@@ -13,9 +14,11 @@ use super::change_log::MAX_HOLE;
 use super::full_backup::EffectHash;
 use super::records::{self, Effect, RestorePoint};
 use super::{Archive, Error, FullBackup, ObjectDefect, Segment, names};
-use crate::base::ids::FullRevision;
+use crate::base::ids::{FullRevision, LeaseId};
 use crate::storage::{StoredChange, Table, TableWrite};
 use crate::wire::KeyValue;
+use leases::FollowedLeases;
+pub(crate) use leases::{GUESSED_TTL, guessed_lease};
 
 /// A segment with its entries, each of which is the restore point after the entry and its encoded effects.
 type ReadSegment = Result<(Segment, Vec<(RestorePoint, Bytes)>), Error>;
@@ -60,12 +63,23 @@ pub(crate) struct Replay {
     pub broken_by: Option<Error>,
     /// The first segment of each hole (a range of lost segments) that the replay skipped because it held no entries.
     pub skipped_holes: Vec<u64>,
+    /// Whether `decklog backup follow` had found that the cluster's users differed from the replayed ones.
+    pub has_old_users: bool,
+    /// `None` if a member has saved the state.
+    followed: Option<FollowedLeases>,
     /// The numbers of the segments that were applied by `decklog restore --rescue`, which skips lost segments. `None`
     /// for a normal replay.
     rescued_segments: Option<Vec<u64>>,
     rows: BTreeMap<(Table, Bytes), Bytes>,
-    /// For each live key, the revision of its latest change and the encoded size of its key-value pair.
-    live: HashMap<Box<[u8]>, (FullRevision, u64)>,
+    live: HashMap<Box<[u8]>, LiveKey>,
+}
+
+/// The latest change to a key that exists.
+struct LiveKey {
+    at: FullRevision,
+    /// The encoded size of the key-value pair.
+    bytes: u64,
+    lease: LeaseId,
 }
 
 impl Archive {
@@ -81,11 +95,14 @@ impl Archive {
         bounds: Bounds,
         on_read: &dyn Fn(),
     ) -> Result<Replay, Error> {
-        self.check_segment_of(full_backup)?;
+        let own_segment = self.check_segment_of(full_backup)?;
         let mut replay = Replay::starting_at(full_backup);
         self.read_full_backup(full_backup, on_read, &mut |name, effect| {
             replay.apply(effect).map_err(|reason| Error::damaged(name, reason))
         })?;
+        if let Some(segment) = own_segment {
+            replay.note_author(&segment);
+        }
         for segment in self.chain(full_backup, last) {
             let (segment, entries) = match segment {
                 Err(defect) if defect.is_defect() => return Ok(Replay { broken_by: Some(defect), ..replay }),
@@ -98,6 +115,7 @@ impl Archive {
                 .apply_segment(&segment, entries, bounds)
                 .map_err(|reason| Error::damaged(&segment.name(), reason))?
             {
+                self.find_later_ttls(&mut replay, last)?;
                 return Ok(Replay { has_reached_bound: true, ..replay });
             }
         }
@@ -116,7 +134,7 @@ impl Archive {
         on_change: &mut dyn FnMut(StoredChange) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let mut wanted: Vec<_> =
-            replay.live.iter().filter(|(key, _)| is_wanted(key)).map(|(_, (at, _))| *at).collect();
+            replay.live.iter().filter(|(key, _)| is_wanted(key)).map(|(_, live)| live.at).collect();
         wanted.sort_unstable();
         let mut wanted = wanted.into_iter().peekable();
         let mut on_effect = |_name: &str, effect: Effect| match effect {
@@ -172,8 +190,21 @@ impl Archive {
 
     /// Computes the SHA-256 of the replayed state, which is comparable with the hash in a full backup's manifest.
     pub fn hash_of(&self, replay: &Replay) -> Result<String, Error> {
+        self.hash_with_rows(replay, replay.logged_rows())
+    }
+
+    /// Computes the SHA-256 of the state that a restore writes, whose leases may differ from the replayed ones.
+    pub fn hash_of_restore(&self, replay: &Replay) -> Result<String, Error> {
+        self.hash_with_rows(replay, replay.rows())
+    }
+
+    fn hash_with_rows(
+        &self,
+        replay: &Replay,
+        rows: impl Iterator<Item = TableWrite>,
+    ) -> Result<String, Error> {
         let mut hash = EffectHash::default();
-        replay.rows().for_each(|row| hash.add(&Effect::Row(row)));
+        rows.for_each(|row| hash.add(&Effect::Row(row)));
         self.read_pairs(replay, &|_| true, &mut |change| {
             hash.add(&Effect::Change(change));
             Ok(())
@@ -246,14 +277,14 @@ impl Archive {
 
     /// Checks that a full backup was taken at the end of the segment with its number, because one copied from another
     /// backup could have the same name. A lost segment is not an error, because the full backup includes all its
-    /// effects.
-    fn check_segment_of(&self, full_backup: &FullBackup) -> Result<(), Error> {
+    /// effects. Returns the segment unless it is lost.
+    fn check_segment_of(&self, full_backup: &FullBackup) -> Result<Option<Segment>, Error> {
         match self.segment(full_backup.timeline, full_backup.number) {
             Ok(segment) if segment.digest != full_backup.header.segment => {
                 Err(ObjectDefect::OutOfChain.at(&names::manifest(full_backup.timeline, full_backup.number)))
             }
             Err(error) if !error.is_defect() => Err(error),
-            _ => Ok(()),
+            segment => Ok(segment.ok()),
         }
     }
 }
@@ -266,11 +297,11 @@ impl Replay {
 
     /// Returns the total encoded size of the live key-value pairs.
     pub fn pair_bytes(&self) -> u64 {
-        self.live.values().map(|(_, bytes)| bytes).sum()
+        self.live.values().map(|live| live.bytes).sum()
     }
 
-    /// Returns the rows of the leases, users and roles in the replayed state.
-    pub fn rows(&self) -> impl Iterator<Item = TableWrite> {
+    /// Returns the rows of the leases, users and roles exactly as the full backup and the change log have them.
+    pub fn logged_rows(&self) -> impl Iterator<Item = TableWrite> {
         let rows = self.rows.clone().into_iter();
         rows.map(|((table, key), value)| TableWrite { table, key, value: Some(value) })
     }
@@ -291,6 +322,8 @@ impl Replay {
             next_reliable: None,
             broken_by: None,
             skipped_holes: Vec::new(),
+            has_old_users: false,
+            followed: None,
             rescued_segments: None,
             rows: BTreeMap::new(),
             live: HashMap::new(),
@@ -304,6 +337,8 @@ impl Replay {
         entries: Vec<(RestorePoint, Bytes)>,
         bounds: Bounds,
     ) -> Result<bool, &'static str> {
+        self.note_author(segment);
+        self.has_old_users = segment.has_old_users();
         let times = &segment.header.times;
         for (after, mut effects) in entries {
             if after.index > bounds.index
@@ -358,15 +393,17 @@ impl Replay {
         match effect {
             Effect::Change(StoredChange { at, tombstone, pair }) => {
                 let bytes = pair.len() as u64;
-                let key = KeyValue::decode(pair).or(Err("a key-value pair is invalid"))?.key;
+                let KeyValue { key, lease, .. } =
+                    KeyValue::decode(pair).or(Err("a key-value pair is invalid"))?;
                 match tombstone {
                     true => self.live.remove(&*key),
-                    false => self.live.insert(Box::from(&*key), (at, bytes)),
+                    false => self.live.insert(Box::from(&*key), LiveKey { at, bytes, lease: LeaseId(lease) }),
                 };
             }
             Effect::Row(TableWrite { table, key, value: None }) => drop(self.rows.remove(&(table, key))),
-            Effect::Row(TableWrite { table, key, value: Some(value) }) => {
-                self.rows.insert((table, Bytes::copy_from_slice(&key)), Bytes::copy_from_slice(&value));
+            Effect::Row(ref row @ TableWrite { table, ref key, value: Some(ref value) }) => {
+                self.keep_true_ttl(row);
+                self.rows.insert((table, Bytes::copy_from_slice(key)), Bytes::copy_from_slice(value));
             }
         }
         Ok(())

@@ -3,11 +3,13 @@
 
 mod downloads;
 mod faults;
+mod leases;
 mod restarts;
 mod restore_points;
 mod resume;
 mod startup;
 mod usage;
+mod users;
 mod versions;
 mod writers;
 
@@ -20,6 +22,7 @@ use std::time::{Duration, SystemTime};
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde_json::Value;
@@ -113,8 +116,19 @@ impl Follower {
     /// Requests a full backup, and waits until this follower has written `count` of them in total.
     async fn request_full_backup(&self, backup: &Backup, count: usize) {
         backup.run(&["backup", "request-base", "URL"]).await.succeeds_with(&[]);
+        self.wait_for_full_backups(count).await;
+    }
+
+    async fn wait_for_full_backups(&self, count: usize) {
         let is_written = async || self.log().matches("wrote a full backup").count() >= count;
         until_within(DOWNLOAD_LIMIT, "the requested full backup exists", is_written).await;
+    }
+
+    /// Waits until the follower exits because it has found that its endpoint renames keys.
+    async fn check_refuses_renamed_keys(mut self) {
+        let status = wait_for_within(DOWNLOAD_LIMIT, async || self.process.status()).await;
+        assert_eq!(status.and_then(|status| status.code()), Some(1));
+        assert!(self.log().contains("--namespace does; set --endpoints to the members"));
     }
 
     /// Requests `path` until the response has this status.
@@ -245,6 +259,26 @@ async fn put_with_lease(channel: &Channel, id: i64, ttl: i64) {
     LeaseClient::new(channel.clone()).lease_grant(pb::LeaseGrantRequest { id, ttl }).await.expect("granted");
     let request = pb::PutRequest { key: format!("leased/{id}").into(), lease: id, ..Default::default() };
     KvClient::new(channel.clone()).put(request).await.expect("the put succeeds");
+}
+
+async fn revoke(channel: &Channel, id: i64) {
+    LeaseClient::new(channel.clone()).lease_revoke(pb::LeaseRevokeRequest { id }).await.expect("revoked");
+}
+
+async fn status(source: &Server) -> pb::StatusResponse {
+    let response = MaintenanceClient::new(source.channel.clone()).status(pb::StatusRequest {}).await;
+    response.expect("the source responds").into_inner()
+}
+
+/// Raises a server's raft index above `index` without changing its data, so that the index does not reveal a restore.
+async fn pass_raft_index(source: &Server, index: u64) {
+    while status(source).await.raft_index <= index {
+        let unknown = pb::LeaseRevokeRequest { id: i64::MAX };
+        LeaseClient::new(source.channel.clone())
+            .lease_revoke(unknown)
+            .await
+            .expect_err("there is no such lease");
+    }
 }
 
 /// Returns the unbroken ranges of restorable revisions in each timeline.

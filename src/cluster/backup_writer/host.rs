@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustix::time::clock_gettime;
 
 use super::{BackupState, BackupStateFile, Error};
-use crate::backup::{SegmentAuthor, block_on, records};
+use crate::backup::{SegmentAuthor, SourceState, block_on, records};
 use crate::base::ids::{MemberId, Term};
 use crate::base::system;
 use crate::pipeline::consensus::{ConsensusError, Handle};
@@ -29,6 +29,10 @@ pub(crate) trait BackupHost: Send + Sync {
     /// Returns this member's identity for segment headers, or `None` if its data directory has no incarnation (the
     /// random ID of a data directory).
     fn author(&self) -> Option<SegmentAuthor>;
+    /// Returns what a backup follower knows about its cluster, for segment headers. A member has nothing to add.
+    fn source_state(&self) -> Option<SourceState> {
+        None
+    }
     /// Reads the timeline number and encryption key ID that this member persisted for the configured backup target
     /// before startup.
     fn read_backup_state(&self) -> Option<BackupState>;

@@ -12,7 +12,9 @@ use super::restore_report::RestoreReport;
 use super::scratch::{self, RestoreInput};
 use super::snapshot_file::{EntryChoice, SnapshotFile};
 use super::{Error, OpenBackup, ReadOptions, rescue, times, undo};
-use crate::backup::{BackupSummary, FullBackup, MAX_BUMP, Replay, RestoreTarget, Segment, Timeline};
+use crate::backup::{
+    BackupSummary, FullBackup, GUESSED_TTL, MAX_BUMP, Replay, RestoreTarget, Segment, Timeline,
+};
 use crate::config::{BackupLocation, Config};
 use crate::net::client::ConnectionArguments;
 use crate::net::tls::TlsArguments;
@@ -136,6 +138,7 @@ impl RestoreCommand {
             json!({ "timeline": timeline, "revision": revision, "time": time, "keys": keys }),
         );
         self.note_gap_before(&replay.full_backup, &backup.timelines);
+        self.note_guessed_leases(&replay);
         if is_undo {
             let implicit_end = selector.is_none().then_some(revision);
             return undo::Undo { implicit_end, ..self.undo() }.with_replay(&backup.archive, &replay);
@@ -146,6 +149,7 @@ impl RestoreCommand {
         {
             return Err(Error::UnknownRevisions(timeline));
         }
+        self.show_users(&replay);
         let target = target.bumped(self.bump_revision);
         // `--point` cannot reproduce a state that `--rescue` recovered from a damaged backup, so do not suggest a
         // `--point` value for it.
@@ -187,12 +191,34 @@ impl RestoreCommand {
             && let Some(before) = timeline.spans.iter().rfind(|span| span.last_segment < full_backup.number)
             && timeline.head.as_ref().is_some_and(Segment::is_by_follower)
         {
+            let end = times::describe_point(&before.end);
             self.report.note(&format!(
-                "Note:   the backup has a gap after {}. If the later data is from a clone or a restore drill, use \
-                 --revision {}",
-                times::describe_point(&before.end),
-                before.end.revision
+                "Note:   the backup has a gap after {end}; decklog backup list shows all gaps"
             ));
+        }
+    }
+
+    fn note_guessed_leases(&self, replay: &Replay) {
+        for id in replay.guessed_leases() {
+            let id = format!("{:016x}", id.0);
+            let text = format!(
+                "Note:   the TTL of lease {id} was not saved, so its keys expire after {GUESSED_TTL} s unless it is renewed"
+            );
+            self.report.line("note", &text, json!({ "lease": id }));
+        }
+    }
+
+    /// Shows the age of the users if `decklog backup follow` has saved them, which it does only with full backups.
+    fn show_users(&self, replay: &Replay) {
+        if replay.is_by_follower() {
+            let time = replay.full_backup.header.end.time;
+            let mut text = format!("Users:  from the full backup of {}", times::format_time(time));
+            if replay.has_old_users {
+                text +=
+                    "; they had changed since, so check users, roles and auth status before clients connect";
+            }
+            let fields = json!({ "time": times::format_rfc3339(time), "outdated": replay.has_old_users });
+            self.report.line("users", &text, fields);
         }
     }
 

@@ -231,8 +231,8 @@ impl<'a> TimelineCheck<'a> {
         let restored = scratch::with_state(&directory, (&archive, &replay, start_revision), |state| {
             Ok(state_hash(state)?)
         });
-        let hashes =
-            restored.and_then(|hash| Ok((hash, with_spinner(&description, || archive.hash_of(&replay))?)));
+        let hashes = restored
+            .and_then(|hash| Ok((hash, with_spinner(&description, || archive.hash_of_restore(&replay))?)));
         let (hash, expected) = match hashes {
             Err(Error::Archive(error)) => {
                 return self

@@ -13,7 +13,7 @@ use rand::RngCore;
 
 use super::{
     DOWNLOAD_LIMIT, DOWNLOADS, Follower, LONG_TIMEOUTS, Route, calls, check_unbroken, ctl, empty_target,
-    etcd, etcd_and_target, start_load, sum_for_method, tls_flags, with_client_certificates,
+    etcd, etcd_and_target, start_load, status, sum_for_method, tls_flags, with_client_certificates,
 };
 use crate::cluster::backup::outages::FAILURES;
 use crate::cluster::backup::{Backup, put};
@@ -173,8 +173,9 @@ async fn a_download_is_cancelled_near_the_quota() {
         until("the download starts", async || calls(&source, "Snapshot").await > 0.0).await;
 
         grow_to(&source, QUOTA * 8 / 10).await;
+        // The follower also calls Status every 3 s for the raft index, which is at most two of four calls.
         let checks = calls(&source, "Status").await;
-        until("the size is checked twice", async || calls(&source, "Status").await >= checks + 2.0).await;
+        until("the size is checked twice", async || calls(&source, "Status").await >= checks + 4.0).await;
         assert!(!has_ended(&source).await, "the download has ended at 80% of the quota");
         grow_to(&source, QUOTA * 9 / 10).await;
         until("the download ends", async || has_ended(&source).await).await;
@@ -196,11 +197,6 @@ async fn grow_to(source: &Server, bytes: i64) {
         }
     }
     until("the size includes the writes", async || size().await >= bytes).await;
-}
-
-async fn status(source: &Server) -> pb::StatusResponse {
-    let response = MaintenanceClient::new(source.channel.clone()).status(pb::StatusRequest {}).await;
-    response.expect("the source responds").into_inner()
 }
 
 #[tokio::test]

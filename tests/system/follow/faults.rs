@@ -1,11 +1,18 @@
 //! Tests that outages of the source, the follower, the network and the target are reported, and leave no gap.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures_util::{StreamExt, stream};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
 use super::{
     DOWNLOAD_LIMIT, DOWNLOADS, Follower, LONG_TIMEOUTS, Route, calls, check_unbroken, ctl, empty_target,
     etcd, etcd_and_target, put_with_lease, start_load,
 };
 use crate::cluster::backup::outages::{FAILURES, break_target, repair_target};
-use crate::cluster::backup::s3::S3;
+use crate::cluster::backup::s3::{S3, backup_at};
 use crate::cluster::backup::{Backup, GAPS, KEY, now, put};
 use crate::cluster::members::{Cluster, Options, channel};
 use crate::cluster::network::Link;
@@ -134,6 +141,64 @@ async fn an_outage_of_seaweedfs_leaves_no_gap_in_an_encrypted_backup() {
     check_target_outage(&backup, || s3.process.signal("STOP"), || s3.process.signal("CONT")).await;
     backup.variables.retain(|(name, _)| name != "ETCD_BACKUP_KEY_FILE");
     backup.restore(&["--dry-run"]).await.fails_with(&["--backup-key-file"]);
+}
+
+/// The S3 client repeats the PUT of the claim, which is then refused because the object exists.
+#[tokio::test]
+async fn a_lost_response_to_the_claim_of_a_catch_up_leaves_no_gap() {
+    let Some(s3) = S3::start("backup follow with a lost response").await else { return };
+    let Some((source, url, _)) = etcd_and_target().await else { return };
+    let direct = s3.backup();
+    direct.serve(&[]).await;
+    let (_, endpoint) =
+        direct.variables.iter().find(|(name, _)| name == "AWS_ENDPOINT_URL").expect("it is set");
+    let address = endpoint.to_string_lossy().replace("http://", "");
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let backup = backup_at(&format!("http://{}", listener.local_addr().expect("an address")));
+    let is_lost = Arc::new(AtomicBool::new(false));
+    let shared = is_lost.clone();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(lose_first_claim(client, address.clone(), shared.clone()));
+        }
+    });
+
+    let first = put(&source, "key", "saved").await;
+    Follower::start(&backup, &url, &[]).await.stop().await;
+    stream::iter(0..120).for_each_concurrent(50, async |_| _ = put(&source, "key", "missed").await).await;
+    Follower::start(&backup, &url, &[]).await.stop().await;
+    assert!(is_lost.load(Ordering::Relaxed));
+    check_unbroken(&backup, &source.channel, &[first + 60]).await;
+}
+
+/// Relays a connection to the S3 server at `address`, but replaces the response to the first claim with status 500.
+async fn lose_first_claim(
+    mut client: TcpStream,
+    address: String,
+    is_lost: Arc<AtomicBool>,
+) -> std::io::Result<()> {
+    const FAILURE: &[u8] =
+        b"HTTP/1.1 500 Internal Server Error\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+    let mut server = TcpStream::connect(address).await?;
+    let (mut request, mut response, mut is_claim) =
+        (Vec::with_capacity(8192), Vec::with_capacity(8192), false);
+    loop {
+        let bytes = tokio::select! {
+            bytes = client.read_buf(&mut request) => bytes?,
+            bytes = server.read_buf(&mut response) => bytes?,
+        };
+        is_claim |= request.starts_with(b"PUT ") && String::from_utf8_lossy(&request).contains("catch-up-");
+        if bytes == 0 {
+            return Ok(());
+        }
+        if is_claim && !response.is_empty() && !is_lost.swap(true, Ordering::Relaxed) {
+            return client.write_all(FAILURE).await;
+        }
+        server.write_all(&request).await?;
+        client.write_all(&response).await?;
+        request.clear();
+        response.clear();
+    }
 }
 
 async fn check_target_outage(backup: &Backup, begin: impl Fn(), end: impl Fn()) {

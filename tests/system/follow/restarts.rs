@@ -6,7 +6,8 @@ use std::ops::RangeInclusive;
 use futures_util::{StreamExt, stream};
 
 use super::{
-    DOWNLOAD_LIMIT, Follower, LONG_TIMEOUTS, MISMATCH, calls, check_unbroken, ctl, etcd_and_target, spans,
+    DOWNLOAD_LIMIT, Follower, LONG_TIMEOUTS, MISMATCH, calls, check_unbroken, ctl, etcd_and_target,
+    pass_raft_index, spans, status,
 };
 use crate::cluster::backup::{Backup, put, state_of};
 use crate::support::server::Server;
@@ -28,10 +29,11 @@ async fn the_next_full_backup_reveals_an_early_fork() {
     let follower = Follower::start(&backup, &url, &[]).await;
     let head = write_history(&source, "original").await;
     follower.stop().await;
-    let launch = source.kill();
+    let (index, launch) = (status(&source).await.raft_index, source.kill());
     fs::remove_dir_all(launch.data_dir()).expect("the directory exists");
     let source = Server::launch(launch).await;
     assert_eq!(write_history(&source, "forked").await, head);
+    pass_raft_index(&source, index).await;
 
     let follower = Follower::start(&backup, &url, &[]).await;
     follower.wait_until_current().await;
@@ -52,17 +54,30 @@ async fn a_fork_at_a_deletion_before_the_full_backup_is_not_continued() {
     let head = put(&source, "kept", "shared").await + 1;
     ctl(&source, "del deleted").await;
     Follower::start(&backup, &url, &[]).await.stop().await;
-    let launch = source.kill();
+    let (index, launch) = (status(&source).await.raft_index, source.kill());
     fs::remove_dir_all(launch.data_dir()).expect("the directory exists");
     let source = Server::launch(launch).await;
     put(&source, "deleted", "shared").await;
     put(&source, "kept", "shared").await;
     assert_eq!(put(&source, "fork", "first").await, head);
     let last = put(&source, "fork", "second").await;
+    pass_raft_index(&source, index).await;
 
     Follower::start(&backup, &url, &[]).await.stop().await;
     assert_eq!(backup.restored_state(&[]).await, state_of(&source).await);
     assert_eq!(spans(&backup).await, [[head..=head, last..=last]]);
+}
+
+#[tokio::test]
+async fn an_idle_source_whose_last_write_was_a_deletion_is_continued() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let head = put(&source, "deleted", "value").await + 1;
+    ctl(&source, "del deleted").await;
+    Follower::start(&backup, &url, &[]).await.stop().await;
+    let follower = Follower::start(&backup, &url, &[]).await;
+    let last = put(&source, "key", "last").await;
+    follower.stop().await;
+    assert_eq!((spans(&backup).await, calls(&source, "Snapshot").await), (vec![vec![head..=last]], 1.0));
 }
 
 /// Some etcd versions omit the compacted deletion from a watch, which must not count as another history.

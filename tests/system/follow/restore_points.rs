@@ -7,7 +7,6 @@ use decklog::net::{Dialer, Target};
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use decklog::wire::etcdserverpb::request_op::Request;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -15,7 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::{
     DOWNLOAD_LIMIT, DOWNLOADS, Follower, calls, check_unbroken, ctl, empty_target, enable_users, etcd,
-    etcd_and_target, put_with_lease, spans, start_load, tls_flags, with_client_certificates,
+    etcd_and_target, put_with_lease, revoke, spans, start_load, status, tls_flags, with_client_certificates,
 };
 use crate::cluster::backup::restore_points::change_leases_and_users;
 use crate::cluster::backup::{Backup, GAPS, State, now, pairs_at, put, state_of};
@@ -58,13 +57,17 @@ async fn check_mixed_load(binary: &Path) {
     let (mut states, mut revisions) = (Vec::new(), Vec::new());
     for count in [2, 3] {
         let first = put(&source, "mark", "").await;
+        // A running follower could notice the first change, and start a full backup that lacks the others.
+        follower.process.signal("STOP");
         for _ in 0..3 {
             change_leases_and_users(&source.channel, &mut random).await;
         }
         // The watch does not show this lease, because it has no key.
         let unused = pb::LeaseGrantRequest { id: 0, ttl: 8000 };
         LeaseClient::new(source.channel.clone()).lease_grant(unused).await.expect("granted");
-        follower.request_full_backup(&backup, count).await;
+        backup.run(&["backup", "request-base", "URL"]).await.succeeds_with(&[]);
+        follower.process.signal("CONT");
+        follower.wait_for_full_backups(count).await;
         // Only the change log has these two TTLs.
         revoke(&source.channel, REUSED).await;
         put_with_lease(&source.channel, REUSED, 6000 + count as i64).await;
@@ -119,10 +122,6 @@ pub(super) async fn restored_state(backup: &Backup, revision: i64, authority: &A
     state_of(&server).await
 }
 
-async fn revoke(channel: &Channel, id: i64) {
-    LeaseClient::new(channel.clone()).lease_revoke(pb::LeaseRevokeRequest { id }).await.expect("revoked");
-}
-
 /// Returns the revision of the deletion, whose events exceed gRPC's default message limit of 4 MiB.
 async fn create_and_delete_many_keys(channel: &Channel) -> i64 {
     let mut kv = KvClient::new(channel.clone());
@@ -161,22 +160,6 @@ async fn expired_tokens_are_replaced() {
     follower.stop().await;
     assert_eq!(spans(&backup).await, [[1..=revision + 1]]);
     assert_eq!(restored_state(&backup, revision, &authority).await, state);
-}
-
-/// A watch shows no TTLs, and etcd no longer knows the TTL of a lease that has ended.
-#[tokio::test]
-async fn a_lease_that_ends_before_its_lookup_is_restored_with_60_seconds() {
-    let Some((source, url, backup)) = etcd_and_target().await else { return };
-    let follower = Follower::start(&backup, &url, &[]).await;
-    follower.process.signal("STOP");
-    put_with_lease(&source.channel, 1, 5000).await;
-    let pairs = state_of(&source).await.pairs;
-    revoke(&source.channel, 1).await;
-    follower.process.signal("CONT");
-    follower.stop().await;
-    let restored = backup.restored_state(&["--revision", &pairs[0].mod_revision.to_string()]).await;
-    assert_eq!((restored.pairs, restored.leases), (pairs, vec![(1, 60)]));
-    assert_eq!(backup.restored_state(&[]).await.pairs, []);
 }
 
 #[tokio::test]
@@ -222,7 +205,8 @@ async fn a_follower_prunes_expired_restore_points() {
     check_unbroken(&backup, &source.channel, &[*spans(&backup).await[0][0].start(), last]).await;
 }
 
-/// The raft index would also reveal writes without a revision, such as a lease or an alarm request.
+/// The raft index would also reveal writes without a revision, such as a lease or an alarm request. Only the
+/// checks for changed users may raise it.
 #[tokio::test]
 async fn an_idle_source_is_unchanged_and_downloaded_once_across_restarts() {
     let Some((source, url, backup)) = etcd_and_target().await else { return };
@@ -230,16 +214,16 @@ async fn an_idle_source_is_unchanged_and_downloaded_once_across_restarts() {
     until("etcd has set its cluster version", async || source.launch.log().contains("enabled capabilities"))
         .await;
     let observe = async || {
-        let status = MaintenanceClient::new(source.channel.clone()).status(pb::StatusRequest {}).await;
-        let status = status.expect("the source responds").into_inner();
-        (status.header, status.raft_index, ctl(&source, "member list").await)
+        let status = status(&source).await;
+        let checks = calls(&source, "AuthStatus").await as u64;
+        (status.header, status.raft_index - checks, ctl(&source, "member list").await)
     };
     let before = observe().await;
     Follower::start(&backup, &url, &[]).await.stop().await;
     drop(Follower::start(&backup, &url, &[]).await);
     let follower = Follower::start(&backup, &url, &[]).await;
     follower.wait_until_current().await;
-    assert_eq!(observe().await, before);
+    until("only AuthStatus has raised the raft index", async || observe().await == before).await;
     let last = put(&source, "key", "last").await;
     follower.stop().await;
     assert_eq!(calls(&source, "Snapshot").await, 1.0);

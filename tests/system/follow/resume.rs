@@ -12,12 +12,13 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
 
-use super::{Follower, calls, ctl, etcd_and_target, spans};
+use super::{Follower, calls, ctl, etcd_and_target, pass_raft_index, spans, status};
 use crate::cluster::backup::{Backup, GAPS, pairs_at, put, state_of};
 use crate::support::peers::peer_or_skip;
 use crate::support::proxy::Proxy;
 use crate::support::seeds::{cases, seed};
 use crate::support::server::Server;
+use crate::support::until::until;
 
 /// What happens to the source while the follower is absent. The *head* is the last saved revision.
 #[derive(Clone, Copy, Debug)]
@@ -31,8 +32,10 @@ enum Change {
     /// The source is at the head's revision again, and even has an equal event there.
     RestoredUpToHead,
     RestoredAndOvertaken,
-    /// The bump is so small that writes and a compaction could explain it.
+    /// The bump is so small that writes and a compaction could explain it, but the raft index has fallen.
     RestoredAndBumped,
+    /// The raft index has also passed the saved one again.
+    RestoredAndBumpedAndBusy,
     /// The bump is a billion, as etcd's manual advises. The source may be a restore drill.
     RestoredAndBumpedFar,
     Emptied,
@@ -45,7 +48,7 @@ enum Outcome {
     NewTimeline,
 }
 
-const RULES: [(Change, Outcome); 10] = [
+const RULES: [(Change, Outcome); 11] = [
     (Change::Restarted, Outcome::Continues),
     (Change::CompactedAtSavedDeletion, Outcome::Continues),
     (Change::CompactedAtHead, Outcome::Continues),
@@ -53,10 +56,14 @@ const RULES: [(Change, Outcome); 10] = [
     (Change::RestoredBelowHead, Outcome::NewTimeline),
     (Change::RestoredUpToHead, Outcome::NewTimeline),
     (Change::RestoredAndOvertaken, Outcome::NewTimeline),
-    (Change::RestoredAndBumped, Outcome::Gap),
+    (Change::RestoredAndBumped, Outcome::NewTimeline),
+    (Change::RestoredAndBumpedAndBusy, Outcome::Gap),
     (Change::RestoredAndBumpedFar, Outcome::NewTimeline),
     (Change::Emptied, Outcome::NewTimeline),
 ];
+
+/// A restored source stays below this raft index until a follower has compared it.
+const RESTORED_INDEX: u64 = 20;
 
 /// The source's keys at each revision that one span must hold.
 type History = BTreeMap<i64, Vec<KeyValue>>;
@@ -87,6 +94,13 @@ async fn no_span_mixes_histories() {
         let head = source.diverge().await;
         source.record(&mut timelines, head).await;
         follower.wait_until_current().await;
+        if let Change::RestoredAndBumped = change {
+            pass_raft_index(&source.server, RESTORED_INDEX).await;
+            until("the raft index is saved", async || {
+                saved_raft_index(&backup, timelines.len()) > RESTORED_INDEX
+            })
+            .await;
+        }
 
         let mut gaps = follower.metric(GAPS).await;
         follower.process.signal(signal);
@@ -117,6 +131,17 @@ async fn no_span_mixes_histories() {
     }
     follower.stop().await;
     check_histories(&backup, &timelines, &mut random).await;
+}
+
+/// Reads the raft index from the header of a timeline's newest segment.
+fn saved_raft_index(backup: &Backup, timeline: usize) -> u64 {
+    let files =
+        fs::read_dir(backup.path(&format!("timeline-{timeline}/log/0000000"))).expect("it has segments");
+    let newest = files.flatten().map(|file| file.path()).filter(|path| path.extension().is_none()).max();
+    let object = fs::read(newest.expect("it has segments")).expect("the segment is readable");
+    let header = object.split(|byte| *byte == b'\n').nth(1).expect("an object has a header");
+    let header: Value = serde_json::from_slice(header).expect("the header is JSON");
+    header["about"]["source"]["raft_index"].as_u64().expect("a raft index")
 }
 
 fn range_of(history: &History) -> std::ops::RangeInclusive<i64> {
@@ -165,7 +190,7 @@ impl Source {
 
     /// Restarts etcd with the data that `change` calls for. This also ends the watch of a frozen follower.
     async fn restart(self, change: Change, snapshot: &Path) -> Self {
-        let launch = self.server.kill();
+        let (index, launch) = (status(&self.server).await.raft_index, self.server.kill());
         let delete = || fs::remove_dir_all(launch.data_dir()).expect("the directory exists");
         let restore = async |flags: &[&str]| {
             delete();
@@ -179,14 +204,21 @@ impl Source {
             Change::RestoredBelowHead | Change::RestoredUpToHead | Change::RestoredAndOvertaken => {
                 restore(&[]).await
             }
-            Change::RestoredAndBumped => restore(&["--bump-revision=1000", "--mark-compacted"]).await,
+            Change::RestoredAndBumped | Change::RestoredAndBumpedAndBusy => {
+                restore(&["--bump-revision=1000", "--mark-compacted"]).await
+            }
             Change::RestoredAndBumpedFar => {
                 restore(&["--bump-revision=1000000000", "--mark-compacted"]).await
             }
             Change::Emptied => delete(),
             _ => {}
         }
-        Self { server: Server::launch(launch).await, ..self }
+        let server = Server::launch(launch).await;
+        // Only the events or the revision may reveal the other restores. A frozen follower may add one more entry.
+        if !matches!(change, Change::RestoredAndBumped) {
+            pass_raft_index(&server, index + 1).await;
+        }
+        Self { server, ..self }
     }
 
     /// Makes the writes and compactions of `change`. Returns the source's last revision.
@@ -195,7 +227,7 @@ impl Source {
             async |revision| drop(ctl(&self.server, &format!("compact --physical {revision}")).await);
         match change {
             Change::Restarted | Change::RestoredBelowHead => {}
-            Change::RestoredAndBumped | Change::RestoredAndBumpedFar => {}
+            Change::RestoredAndBumped | Change::RestoredAndBumpedAndBusy | Change::RestoredAndBumpedFar => {}
             Change::CompactedAtSavedDeletion => compact(head - 1).await,
             Change::CompactedAtHead => compact(head).await,
             Change::CompactedAtUnsavedDeletion => {
@@ -224,7 +256,7 @@ async fn a_long_backlog_becomes_a_gap() {
     assert!(source.metric("etcd_debugging_mvcc_events_total") < 1000.0, "etcd has sent the backlog");
     assert_eq!(spans(&backup).await, [[first..=first, last..=last]]);
     backup.restore(&["--dry-run", "--revision=5000"]).await.fails_with(&["has a gap"]);
-    let note = format!("restore drill, use --revision {first}");
+    let note = format!("the backup has a gap after revision {first} ");
     backup.restore(&["--dry-run"]).await.succeeds_with(&[&note]);
     backup.restore(&["--dry-run", &format!("--revision={last}")]).await.succeeds_with(&[&note]);
     let before = backup.restore(&["--dry-run", &format!("--revision={first}")]).await;
@@ -245,21 +277,33 @@ async fn an_oversized_response_becomes_a_gap() {
     assert!(backup.restored_state(&[]).await == state_of(&source).await);
 }
 
+/// An event needs memory however small it is, so it counts as 100 bytes.
+#[tokio::test]
+async fn a_deletion_of_too_many_keys_becomes_a_gap_that_names_the_flag() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let write = async |number| _ = put(&source, format!("key/{number}"), "").await;
+    stream::iter(0..501).for_each_concurrent(100, write).await;
+    let follower = Follower::start(&backup, &url, &["--max-recv-bytes=50000"]).await;
+    ctl(&source, "del key/ --prefix").await;
+    follower.wait_for_log("too many events; to save such writes, raise --max-recv-bytes").await;
+    follower.wait_until_current().await;
+    assert_eq!(spans(&backup).await, [[502..=502, 503..=503]]);
+}
+
 /// A proxy with a namespace hides other keys from the watch, which then skips revisions as if etcd had lost events.
 #[tokio::test]
-async fn a_revision_that_the_watch_skips_becomes_a_gap() {
+async fn a_revision_that_the_watch_skips_is_not_saved() {
     let Some((source, url, backup)) = etcd_and_target().await else { return };
     let proxy = Proxy::grpc(&[url], &["--namespace=visible/"]).await;
     let follower = Follower::start(&backup, &proxy.url(), &[]).await;
     put(&source, "hidden", "value").await;
-    let last = put(&source, "visible/key", "value").await;
+    put(&source, "visible/key", "value").await;
     follower.wait_for_log("the server sent revision 3 after revision 1").await;
-    follower.wait_until_current().await;
-    assert_eq!(follower.metric(GAPS).await, 1.0);
+    follower.wait_for_log("cannot continue the backup without a gap").await;
+    follower.check_refuses_renamed_keys().await;
     // Only one further watch requests the missing revisions, because a large backlog can crash each member that loads it.
     assert_eq!(source.metric("etcd_debugging_mvcc_events_total"), 2.0);
-    assert_eq!(spans(&backup).await, [[1..=1, last..=last]]);
-    assert_eq!(backup.restored_state(&[]).await, state_of(&source).await);
+    assert_eq!(spans(&backup).await, [[1..=1]]);
 }
 
 /// The new cluster repeats the saved history, so only its ID distinguishes it from the old one.

@@ -10,6 +10,7 @@ use super::{
 use crate::cluster::backup::s3::{S3, backup_at};
 use crate::cluster::backup::{Backup, KEY, put};
 use crate::support::ports::free_port;
+use crate::support::proxy::Proxy;
 use crate::support::server::Server;
 use crate::tls;
 
@@ -108,4 +109,32 @@ async fn an_existing_backup_needs_its_key_and_its_cluster() {
     Follower::start(&backup, &url, &["--accept-cluster", &id]).await.stop().await;
     assert_eq!(spans(&backup).await, [[1..=1], [revision..=revision]]);
     assert_eq!(backup.restored_state(&["--timeline=2"]).await.texts(), ["key=other"]);
+}
+
+#[tokio::test]
+async fn an_encrypted_backup_needs_its_key_even_if_its_segments_are_damaged() {
+    let Some((_source, url, mut backup)) = etcd_and_target().await else { return };
+    backup.set_keys(KEY);
+    Follower::start(&backup, &url, &[]).await.stop().await;
+    for segment in fs::read_dir(backup.path("timeline-1/log/0000000")).expect("there are segments") {
+        fs::write(segment.expect("a segment").path(), "junk").expect("the file can be written");
+    }
+    let without_key = Backup { url: backup.url.clone(), ..Backup::in_dir() };
+    check_refused(&without_key, &url, &[], &["--backup-key-file"]).await;
+    assert!(!backup.path("timeline-2").exists());
+    Follower::start(&backup, &url, &[]).await.stop().await;
+}
+
+/// The proxy strips its prefix from events, but not from snapshots. An empty snapshot cannot show that.
+#[tokio::test]
+async fn a_proxy_with_a_namespace_is_refused() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let proxy = Proxy::grpc(&[url], &["--namespace=/team/"]).await;
+    let started_empty = Follower::start(&backup, &proxy.url(), &[]).await;
+    put(&source, "/team/key", "value").await;
+    started_empty.check_refuses_renamed_keys().await;
+
+    let backup = empty_target();
+    Follower::spawn(&backup, &proxy.url(), &LONG_TIMEOUTS).check_refuses_renamed_keys().await;
+    assert!(!backup.path("timeline-1/base").exists());
 }

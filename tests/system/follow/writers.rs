@@ -1,8 +1,13 @@
 //! Tests with several writers on one target. One writes, and the others wait without a watch.
 
+use std::fs;
+
 use decklog::wire::KeyValue;
 
-use super::{DOWNLOADS, Follower, LAST_SAVE, calls, check_unbroken, ctl, etcd_and_target, spans, start_load};
+use super::{
+    DOWNLOADS, Follower, LAST_SAVE, calls, check_unbroken, ctl, etcd_and_target, pass_raft_index, spans,
+    start_load,
+};
 use crate::cluster::backup::outages::FAILURES;
 use crate::cluster::backup::{Backup, pairs_at, put, state_of};
 use crate::support::bad_disk;
@@ -172,11 +177,52 @@ async fn a_new_follower_waits_instead_of_causing_a_gap() {
     check_unbroken(&backup, &source.channel, &[unsaved]).await;
 }
 
-/// Starts a separate etcd with the same cluster ID.
+/// While the target refuses writes, the writer seems to have stopped. The waiting follower can write again first.
+#[tokio::test]
+async fn a_waiting_follower_lets_the_writer_save_its_buffer_after_an_outage() {
+    let Some((source, url, mut backup)) = etcd_and_target().await else { return };
+    let library = library_or_skip("followers with a read-only target", "bad_disk", backup.dir.path());
+    let Some(library) = library else { return };
+    let disks = [(); 2].map(|()| tempfile::tempdir().expect("a temporary directory"));
+    let first = put(&source, "key", "saved").await;
+    backup.variables = bad_disk::variables(&library, disks[0].path());
+    let writer = Follower::start(&backup, &url, &[]).await;
+    backup.variables = bad_disk::variables(&library, disks[1].path());
+    let waiting = Follower::start(&backup, &url, &[]).await;
+    waiting.wait_for_log(WAITING).await;
+
+    waiting.process.signal("STOP");
+    for disk in &disks {
+        bad_disk::inject(disk.path(), "read-only", &backup.url);
+    }
+    until("a save fails", async || writer.metric(FAILURES).await > 0.0).await;
+    let events = || source.metric("etcd_debugging_mvcc_events_total");
+    let sent = events();
+    put(&source, "key", "compacted").await;
+    let last = put(&source, "key", "last").await;
+    until("etcd has sent both events", async || events() >= sent + 2.0).await;
+    ctl(&source, &format!("compact {last}")).await;
+    waiting.process.signal("CONT");
+    until("the takeover fails", async || waiting.metric(FAILURES).await > 0.0).await;
+
+    bad_disk::clear(disks[1].path());
+    until("the waiting follower has written its claim", async || {
+        let mut entries = fs::read_dir(backup.path("timeline-1")).expect("the timeline exists").flatten();
+        entries.any(|entry| entry.file_name().to_string_lossy().starts_with("catch-up-"))
+    })
+    .await;
+    bad_disk::clear(disks[0].path());
+    backup.wait_until_saved(1, last).await;
+    assert_eq!(spans(&backup).await, [[first..=last]]);
+}
+
+/// Starts a separate etcd with the same cluster ID, whose raft index stays above that of `source`.
 async fn empty_clone(source: &Server) -> Server {
     let mut launch = Launch::new(&source.launch.program, &[]);
     launch.more_flags.extend(source.launch.args().into_iter().filter(|arg| arg.starts_with("--initial-")));
-    Server::launch(launch).await
+    let clone = Server::launch(launch).await;
+    pass_raft_index(&clone, 100).await;
+    clone
 }
 
 /// Restores a revision from each timeline that has it.

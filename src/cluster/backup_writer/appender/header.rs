@@ -25,6 +25,7 @@ impl SegmentAppender {
             end: entries.end,
             log_bytes: previous.map_or(0, |segment| segment.header.log_bytes).saturating_add(bytes as u64),
             author: self.recorder.host.author(),
+            source: self.recorder.host.source_state(),
             entries_in: entries_in.filter(|_| bytes == 0),
             times: self.times(previous, entries, goal)?,
             origin: previous.map_or_else(

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::Stream;
 use http::uri::PathAndQuery;
 use prost::Message;
+use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tonic::client::Grpc;
@@ -16,20 +17,22 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::error::{Error, SourceError};
-use crate::backup::records;
+use crate::backup::{SourceState, records};
 use crate::cluster::backup_writer::uptime;
 use crate::net::client::{
     ChannelOptions, ClientIdentity, ConnectionArguments, EtcdClient, UnaryCall, is_stale_token,
 };
 use crate::net::login::{self, Token, with_token};
+use crate::net::{HttpConnection, Target};
 use crate::tools::terminal;
 use crate::wire::RawCodec;
-use crate::wire::etcdserverpb::{HashKvRequest, RangeRequest, ResponseHeader};
+use crate::wire::etcdserverpb::{HashKvRequest, RangeRequest, ResponseHeader, StatusRequest};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
 /// etcd sends a backlog in responses of 1,000 revisions, whatever their size. Without a limit, this process could run
 /// out of memory, and would request the same backlog again after each restart.
 const DEFAULT_MAX_RESPONSE_BYTES: i64 = 48 << 20;
+const MAX_VERSION_BYTES: usize = 4 << 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Connects to the endpoints in rotation.
@@ -46,6 +49,7 @@ pub(super) struct Connection {
     pub is_tls: bool,
     /// How long a call may take before the member counts as stalled.
     pub timeout: Duration,
+    target: Target,
     channel: Channel,
     /// Provides the credentials and limits. It makes no calls.
     client: EtcdClient,
@@ -59,6 +63,8 @@ pub(super) struct Connection {
 #[derive(Clone, Copy)]
 pub(super) struct Barrier {
     pub revision: i64,
+    /// The member that has answered.
+    member: u64,
     /// The uptime at which the read started.
     pub started: Duration,
     /// The wall-clock time at which the read started, in microseconds since 1970.
@@ -108,6 +114,7 @@ impl Connector {
             is_tls: target.is_secure(),
             timeout: self.arguments.access.command_timeout.unwrap_or(DEFAULT_TIMEOUT),
             channel: options.connect(&target).await.map_err(SourceError::Unreachable)?,
+            target,
             client,
             token: Mutex::default(),
             cluster: self.cluster.clone(),
@@ -141,7 +148,28 @@ impl Connection {
             RangeRequest { key: Bytes::from_static(b"\0"), count_only: true, ..RangeRequest::default() };
         let header = self.call(request).await?.header;
         self.check_cluster(header.as_ref())?;
-        Ok(Barrier { revision: header.unwrap_or_default().revision, started, time })
+        let ResponseHeader { revision, member_id: member, .. } = header.unwrap_or_default();
+        Ok(Barrier { revision, member, started, time })
+    }
+
+    /// Returns the cluster's raft index and term, which are at least those before `barrier`. Returns `None` if a proxy
+    /// has chosen another member than for `barrier`, because that member may lag.
+    pub async fn state_after(&self, barrier: Barrier) -> Result<Option<SourceState>, SourceError> {
+        let status = self.call(StatusRequest {}).await?;
+        self.check_cluster(status.header.as_ref())?;
+        let (raft_index, raft_term) = (status.raft_index, status.raft_term);
+        let is_same_member = status.header.is_some_and(|header| header.member_id == barrier.member);
+        Ok(is_same_member.then_some(SourceState { raft_index, raft_term, has_old_users: false }))
+    }
+
+    /// Returns the oldest version among the members, or `None` if the endpoint does not serve `/version`.
+    pub async fn cluster_version(&self) -> Option<String> {
+        let request = async {
+            let mut http = HttpConnection::open(&self.target, self.client.settings().channel.tls()).await?;
+            http.get("/version", MAX_VERSION_BYTES).await
+        };
+        let response = timeout(self.timeout, request).await.ok()?.ok()?;
+        Some(serde_json::from_slice::<Value>(response.body()).ok()?["etcdcluster"].as_str()?.to_owned())
     }
 
     /// Fails if the user lacks the root role, which a snapshot needs. HashKV has the same permission check, and then

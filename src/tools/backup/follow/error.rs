@@ -58,6 +58,11 @@ pub(super) enum Error {
     )]
     StaleSnapshot,
     #[error(
+        "the endpoint shows other keys than its snapshot has, as a gRPC proxy with --namespace does; set --endpoints to \
+         the members themselves"
+    )]
+    RenamedKeys,
+    #[error(
         "the cluster has a CORRUPT alarm, so its snapshot cannot be trusted; repair the member, and disarm the alarm"
     )]
     Corrupt,
@@ -95,7 +100,9 @@ pub(super) enum SourceError {
     WatchEnded,
     #[error("the server sent revision {found} after revision {last}")]
     OutOfOrder { last: i64, found: i64 },
-    #[error("a response is too large; to save such writes, raise --max-recv-bytes and the memory limit")]
+    #[error(
+        "a response is too large or has too many events; to save such writes, raise --max-recv-bytes and the memory limit"
+    )]
     TooLarge,
     #[error("the watch is {0} revisions behind")]
     Backlog(i64),

@@ -1,28 +1,38 @@
 //! Feeds the backup writer's buffer from one watch, as `apply` does in a member. Each revision becomes one entry, whose
 //! index is a counter and whose term is 0. A linearizable read every second proves that the watch is current.
+//!
+//! Only the leader knows a lease's TTL, and it does not answer while it is being defragmented. The watch therefore never
+//! waits for a lookup. It records a guess with the put, and the true TTL follows in an entry of its own.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::connection::{Barrier, Connection};
 use super::error::SourceError;
 use super::health::Health;
-use super::leases::KnownLeases;
-use super::watch::{KeyWatch, MAX_BACKLOG, SMALL_BACKLOG, WatchedRevision};
-use crate::backup::{RestorePoint, SegmentAuthor};
-use crate::base::ids::{LogIndex, LogPosition, Revision, Term};
-use crate::cluster::backup_writer::{Recorder, uptime};
+use super::leases::{self, KnownLeases};
+use super::watch::{KeyWatch, MAX_BACKLOG, WatchedRevision};
+use crate::backup::{RestorePoint, SegmentAuthor, SourceState, guessed_lease};
+use crate::base::ids::{LeaseId, LogIndex, LogPosition, Revision, Term};
+use crate::cluster::backup_writer::{Recorder, SAVE_INTERVAL, uptime};
 use crate::pipeline::apply::{AppliedEffects, AppliedEntry};
 use crate::storage::{Table, TableWrite};
 
 const BARRIER_INTERVAL: Duration = Duration::from_secs(1);
+const CONCURRENT_LOOKUPS: usize = 32;
+/// While this many lookups are waiting, further leases keep their guessed TTL until the next full backup.
+const MAX_WAITING_LOOKUPS: usize = 100_000;
+const LOOKUP_RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long a shutdown waits for the remaining lookups. The next process repeats those that were not answered.
+const LAST_LOOKUPS_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Feed {
     pub connection: Arc<Connection>,
@@ -40,16 +50,31 @@ struct State {
     revision: i64,
     /// The keys of the lease rows that were recorded since a snapshot was requested, or `None` without such a request.
     recent_leases: Option<HashSet<Bytes>>,
+    /// The leases whose TTL is being looked up or waits for that, oldest first.
+    lookups: VecDeque<LeaseId>,
+    source: SourceState,
     /// A closed feed records nothing, because the buffer may already belong to the next one.
     is_closed: bool,
 }
 
 impl Feed {
     /// Empties the buffer of `recorder`, and continues it after `start`.
-    pub fn new(connection: Arc<Connection>, recorder: Arc<Recorder>, start: RestorePoint) -> Self {
+    pub fn new(
+        connection: Arc<Connection>,
+        recorder: Arc<Recorder>,
+        start: RestorePoint,
+        source: SourceState,
+    ) -> Self {
         let position = LogPosition { index: LogIndex(start.index), term: Term(0) };
         recorder.skip_to(position, Revision(start.revision));
-        let state = State { position, revision: start.revision, recent_leases: None, is_closed: false };
+        let state = State {
+            position,
+            revision: start.revision,
+            recent_leases: None,
+            lookups: VecDeque::new(),
+            source,
+            is_closed: false,
+        };
         let author = SegmentAuthor { member: SegmentAuthor::FOLLOWER_MEMBER, incarnation: rand::random() };
         Self { connection, author, recorder, state: watch::Sender::new(state), is_catching_up: true.into() }
     }
@@ -59,6 +84,8 @@ impl Feed {
         let Err(error) = tokio::select! {
             failed = self.record_watch(watch) => failed,
             failed = self.confirm_periodically(&health) => failed,
+            never = self.record_leases() => match never {},
+            never = self.track_raft_index() => match never {},
             () = self.closed() => Err(SourceError::WatchEnded),
         };
         self.close();
@@ -82,7 +109,29 @@ impl Feed {
         self.state.borrow().position.index.0
     }
 
-    /// Returns whether the watch has yet to receive a backlog. If it ends meanwhile, that backlog may be the cause.
+    pub fn revision(&self) -> i64 {
+        self.state.borrow().revision
+    }
+
+    pub fn source(&self) -> SourceState {
+        self.state.borrow().source
+    }
+
+    /// Looks up the TTLs of leases for which an earlier feed has recorded only a guess.
+    pub fn repeat_lookups(&self, ids: BTreeSet<LeaseId>) {
+        self.state.send_modify(|state| state.add_lookups(ids));
+    }
+
+    /// Waits briefly until the leases of all acknowledged writes have been looked up.
+    pub async fn finish_lookups(&self) {
+        if self.catch_up().await.is_ok() {
+            let mut state = self.state.subscribe();
+            let finished = state.wait_for(|state| state.lookups.is_empty() || state.is_closed);
+            drop(timeout(LAST_LOOKUPS_TIMEOUT, finished).await);
+        }
+    }
+
+    /// Returns whether the watch has yet to receive its initial backlog. If it ends meanwhile, that may be the cause.
     pub fn is_catching_up(&self) -> bool {
         self.is_catching_up.load(Ordering::Relaxed)
     }
@@ -109,12 +158,7 @@ impl Feed {
         self.state.send_modify(|state| {
             let recent = state.recent_leases.take().unwrap_or_default();
             rows.retain(|row| row.table != Table::Lease || !recent.contains(&row.key));
-            if !state.is_closed && !rows.is_empty() {
-                let entries = vec![state.next_entry(state.revision, rows.len())];
-                let rows = rows.into_iter().map(|row| (Revision(state.revision), row)).collect();
-                self.recorder
-                    .record(&AppliedEffects { entries, changes: Vec::new(), rows }, self.recorder.stamp());
-            }
+            self.record_rows(state, rows);
         });
     }
 
@@ -130,19 +174,74 @@ impl Feed {
                 }
                 last = found;
             }
-            // During the lookups, further events wait in the stream's flow control window.
-            let rows = leases.rows_for(&batch, &self.connection).await?;
-            self.state.send_modify(|state| self.record(state, batch, rows));
+            let new_leases = leases.new_in(&batch);
+            self.state.send_modify(|state| self.record(state, batch, new_leases));
         }
     }
 
-    fn record(&self, state: &mut State, batch: Vec<WatchedRevision>, rows: Vec<(Revision, TableWrite)>) {
+    /// Looks up the waiting leases, and records their TTLs. A failed lookup is repeated after the others.
+    async fn record_leases(&self) -> Infallible {
+        let (mut state, mut was_failing) = (self.state.subscribe(), false);
+        loop {
+            drop(state.wait_for(|state| !state.lookups.is_empty()).await);
+            let ids: Vec<_> = state.borrow().lookups.iter().take(CONCURRENT_LOOKUPS).copied().collect();
+            let answers = join_all(ids.iter().map(|id| leases::look_up(&self.connection, *id))).await;
+            let (mut rows, mut failed) = (Vec::new(), Vec::new());
+            for (id, answer) in ids.iter().zip(answers) {
+                match answer {
+                    Ok(row) => rows.extend(row),
+                    Err(error) if failed.is_empty() && !was_failing => {
+                        tracing::warn!(%error, "cannot look up the TTL of a lease; retrying");
+                        failed.push(*id);
+                    }
+                    Err(_) => failed.push(*id),
+                }
+            }
+            was_failing = !failed.is_empty();
+            self.state.send_modify(|state| {
+                state.lookups.drain(..ids.len());
+                state.lookups.extend(failed);
+                state.note_lease_rows(rows.iter());
+                self.record_rows(state, rows);
+            });
+            if was_failing {
+                sleep(LOOKUP_RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    /// Keeps the raft index for segment headers current. An older index is still a valid lower bound.
+    async fn track_raft_index(&self) -> Infallible {
+        loop {
+            sleep(SAVE_INTERVAL).await;
+            let read = async { self.connection.state_after(self.connection.barrier().await?).await };
+            match read.await {
+                Ok(Some(source)) if source.raft_index > self.source().raft_index => {
+                    self.state.send_modify(|state| state.source = source);
+                }
+                Ok(_) => {}
+                Err(error) => tracing::debug!(%error, "cannot read the raft index"),
+            }
+        }
+    }
+
+    /// Records an entry that changes no keys.
+    fn record_rows(&self, state: &mut State, rows: Vec<TableWrite>) {
+        if !state.is_closed && !rows.is_empty() {
+            let entries = vec![state.next_entry(state.revision, rows.len())];
+            let rows = rows.into_iter().map(|row| (Revision(state.revision), row)).collect();
+            self.recorder
+                .record(&AppliedEffects { entries, changes: Vec::new(), rows }, self.recorder.stamp());
+        }
+    }
+
+    fn record(&self, state: &mut State, batch: Vec<WatchedRevision>, new_leases: Vec<(Revision, LeaseId)>) {
         if state.is_closed {
             return;
         }
-        if let Some(recent) = &mut state.recent_leases {
-            recent.extend(rows.iter().map(|(_, row)| row.key.clone()));
-        }
+        let rows: Vec<_> = new_leases.iter().map(|(revision, id)| (*revision, guessed_lease(*id))).collect();
+        state.note_lease_rows(rows.iter().map(|(_, row)| row));
+        state.add_lookups(new_leases.into_iter().map(|(_, id)| id).collect());
         let mut effects = AppliedEffects { rows, ..AppliedEffects::default() };
         for WatchedRevision { revision, changes } in batch {
             let rows = effects.rows.partition_point(|(needed_at, _)| needed_at.0 <= revision);
@@ -170,17 +269,17 @@ impl Feed {
         }
         let max_silence = KeyWatch::max_silence(&self.connection);
         loop {
-            let backlog = barrier.revision.saturating_sub(state.borrow_and_update().revision);
+            let reached = state.borrow().revision;
+            let backlog = barrier.revision.saturating_sub(reached);
             if backlog <= 0 {
                 self.is_catching_up.store(false, Ordering::Relaxed);
                 return Ok(barrier);
             }
-            self.is_catching_up.fetch_or(backlog > SMALL_BACKLOG, Ordering::Relaxed);
             // A burst of writes may briefly be in transit. A lasting backlog is one that etcd reads from its database.
             if backlog > MAX_BACKLOG && uptime() >= barrier.started + BARRIER_INTERVAL {
                 return Err(SourceError::Backlog(backlog));
             }
-            if timeout(max_silence, state.changed()).await.is_err() {
+            if timeout(max_silence, state.wait_for(|state| state.revision > reached)).await.is_err() {
                 return Err(SourceError::Stalled(max_silence));
             }
         }
@@ -188,6 +287,17 @@ impl Feed {
 }
 
 impl State {
+    fn add_lookups(&mut self, ids: BTreeSet<LeaseId>) {
+        let room = MAX_WAITING_LOOKUPS.saturating_sub(self.lookups.len());
+        self.lookups.extend(ids.into_iter().take(room));
+    }
+
+    fn note_lease_rows<'a>(&mut self, rows: impl Iterator<Item = &'a TableWrite>) {
+        if let Some(recent) = &mut self.recent_leases {
+            recent.extend(rows.map(|row| row.key.clone()));
+        }
+    }
+
     fn next_entry(&mut self, revision: i64, rows: usize) -> AppliedEntry {
         self.position.index.0 += 1;
         self.revision = revision;

@@ -13,11 +13,11 @@ use super::error::SourceError;
 use super::full_backup::FullBackups;
 use super::head::{Head, Listing};
 use super::host::ClientHost;
-use super::resume::{SavedHistory, Verdict};
+use super::resume::{NOTHING_TO_COMPARE, SavedHistory, Verdict};
 use super::waiting::{self, WaitOutcome};
 use super::watch::{KeyWatch, SMALL_BACKLOG};
 use super::{Context, Error};
-use crate::backup::{REVISION_STEP, RestorePoint, SegmentAuthor};
+use crate::backup::{REVISION_STEP, RestorePoint, SegmentAuthor, SourceState};
 use crate::base::ids::{ClusterId, LogIndex, LogPosition, Revision};
 use crate::cluster::backup_writer::{
     AppenderParts, Continuation, MemberLineage, RecorderStart, SegmentAppender,
@@ -36,6 +36,8 @@ struct Follower {
     full_backups: FullBackups,
     /// The author of the last segment that this process wrote, or of the head that it found abandoned.
     own_author: Option<SegmentAuthor>,
+    /// Whether this process has written a segment since it last waited for another one.
+    has_written: bool,
     /// Until this process writes a segment or waits for another writer, a failure of the target is taken for a wrong
     /// setting, and ends the process.
     is_starting: bool,
@@ -51,9 +53,10 @@ struct Resumption {
     /// The restore point just before the watch's next revision.
     start: RestorePoint,
     watch: KeyWatch,
+    source: SourceState,
 }
 
-/// Writes the backup until the process is stopping. Fails only at startup.
+/// Writes the backup until the process is stopping. Fails only at startup, or if the endpoint renames keys.
 pub(super) fn run(context: &'static Context, mut connector: Connector) -> Result<(), Error> {
     let connection = context.runtime.block_on(connector.connect())?;
     context.runtime.block_on(connection.check_root_role())?;
@@ -71,6 +74,7 @@ pub(super) fn run(context: &'static Context, mut connector: Connector) -> Result
         match error {
             _ if context.check_running().is_err() => return Ok(()),
             Error::OtherWriter => follower.resign(),
+            Error::RenamedKeys => return Err(error),
             Error::Source(_) => monitor.report_failure("cannot follow the cluster; reconnecting", &error),
             _ if follower.is_starting => return Err(error),
             _ => monitor.report_failure("cannot write the backup; retrying", &error),
@@ -83,7 +87,7 @@ pub(super) fn run(context: &'static Context, mut connector: Connector) -> Result
 
 impl Follower {
     fn new(context: &'static Context, cluster: u64) -> Self {
-        let host = Arc::new(ClientHost::new(context.runtime.clone()));
+        let host = Arc::new(ClientHost::new(context.runtime.clone(), context.health.clone()));
         let appender = SegmentAppender::new(AppenderParts {
             archive: context.archive.clone(),
             retention: context.flags.backup_keep,
@@ -105,6 +109,7 @@ impl Follower {
             full_backups: FullBackups::new(context, appender.monitor.clone()),
             appender,
             own_author: None,
+            has_written: false,
             is_starting: true,
             may_catch_up: true,
             reconnect_pause: MIN_RECONNECT_PAUSE,
@@ -160,21 +165,28 @@ impl Follower {
     /// Opens a watch, and decides whether it continues the head, follows a gap, or starts a timeline.
     fn resume(&mut self, connection: &Arc<Connection>, listing: Listing) -> Result<Resumption, Error> {
         let runtime = &self.context.runtime;
+        let barrier = runtime.block_on(connection.barrier())?;
+        let state = runtime.block_on(connection.state_after(barrier))?;
+        let source = state.unwrap_or_default();
         let mut continuation = Continuation::NewTimeline { timeline: listing.next_timeline, ancestor: None };
         // A member's entries have raft indexes and terms, which a client cannot continue.
         if let Some(head) = listing.head.filter(|head| head.segment.is_by_follower()) {
             self.appender.record_head(&head.segment);
             self.own_author = head.segment.header.author;
             let start = head.segment.header.end;
-            match self.compare(connection, &head)? {
+            match self.compare(connection, &head, state)? {
                 Verdict::Same(watch) => {
                     return Ok(Resumption {
                         continuation: Continuation::Unbroken(head.segment),
                         start,
                         watch: *watch,
+                        source,
                     });
                 }
                 Verdict::Gap(reason) => {
+                    if !self.has_written {
+                        waiting::wait_before_gap(self.context, &head)?;
+                    }
                     tracing::warn!(
                         reason,
                         last_saved_revision = start.revision,
@@ -192,17 +204,29 @@ impl Follower {
             continuation,
             start: RestorePoint { index, revision, ..RestorePoint::default() },
             watch,
+            source,
         })
     }
 
-    fn compare(&mut self, connection: &Arc<Connection>, head: &Head) -> Result<Verdict, Error> {
+    /// Compares the backup up to `head` with the cluster, whose `state` was read after that segment.
+    fn compare(
+        &mut self,
+        connection: &Arc<Connection>,
+        head: &Head,
+        state: Option<SourceState>,
+    ) -> Result<Verdict, Error> {
         let Context { archive, runtime, .. } = self.context;
         let saved = SavedHistory::read(archive, &head.segment)?;
         let current = runtime.block_on(connection.barrier())?.revision;
         let backlog = current.saturating_sub(head.segment.header.end.revision);
         // Only a restore bumps the revision this far. It may be a drill, whose data must not extend this timeline.
         let is_bumped = backlog >= REVISION_STEP / 2;
-        Ok(if backlog < 0 || is_bumped {
+        // A restore also resets the raft index, which reveals a small bump unless the restored cluster has been busy.
+        let states = head.segment.header.source.zip(state);
+        let is_reset = states.is_some_and(|(saved, state)| state.raft_index < saved.raft_index);
+        let is_unchanged =
+            backlog == 0 && states.is_some_and(|(saved, state)| state.raft_term == saved.raft_term);
+        Ok(if backlog < 0 || is_bumped || is_reset {
             Verdict::Different
         } else if head.is_damaged {
             Verdict::Gap("the newest segment is damaged")
@@ -213,14 +237,22 @@ impl Follower {
         {
             Verdict::Gap("an earlier watch has failed to catch up")
         } else {
-            self.may_catch_up = false;
-            runtime.block_on(saved.compare(connection, current))?
+            self.may_catch_up = backlog == 0;
+            match runtime.block_on(saved.compare(connection, current))? {
+                // An idle cluster whose last write was a deletion may have no event to compare, however long it runs.
+                Verdict::Gap(NOTHING_TO_COMPARE) if is_unchanged => Verdict::Same(Box::new(
+                    runtime.block_on(KeyWatch::open(connection, current.saturating_add(1)))?,
+                )),
+                verdict => verdict,
+            }
         })
     }
 
     /// Forgets the state of writing, because another process has continued the backup.
     fn resign(&mut self) {
         self.own_author = None;
+        self.has_written = false;
+        self.context.health.old_users.set(0);
         self.may_catch_up = true;
         self.appender.maintenance.resign();
         self.report_progress();

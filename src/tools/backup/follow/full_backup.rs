@@ -5,20 +5,28 @@
 //!
 //! If the target fails in the second step, the snapshot is kept for the retry.
 
+mod changes;
+
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::thread::Builder;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+
+use super::connection::Connection;
 use super::download::Download;
 use super::feed::Feed;
 use super::{Context, Error};
 use crate::backup::{
-    self, Archive, Bounds, DownloadRecord, FullBackup, Replay, Segment, SnapshotBase, records,
+    self, Archive, Bounds, DownloadRecord, FullBackup, Replay, Segment, SnapshotBase, SnapshotOutline,
+    records,
 };
 use crate::cluster::backup_writer::{BackupMonitor, SegmentAppender};
 use crate::state::etcd_files::Restore;
 use crate::storage::TableWrite;
+use crate::wire::etcdserverpb::RangeRequest;
+use changes::{LastSnapshot, RequestPause};
 
 /// How often the record of the last download is read while a full backup is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -32,14 +40,18 @@ pub(super) struct FullBackups {
     monitor: BackupMonitor,
     stage: Stage,
     next_check: Instant,
+    next_read: Instant,
     /// The number of the download record whose pause was last logged.
     logged_pause: Option<u64>,
+    last_snapshot: LastSnapshot,
+    request_pause: RequestPause,
 }
 
 enum Stage {
     Idle,
-    /// A download or an upload is running. It sends the snapshot if that then remains to be uploaded.
-    Busy(Receiver<Box<Snapshot>>),
+    /// A download or an upload is running. It sends the snapshot if that then remains to be uploaded, or an error
+    /// that must end the process.
+    Busy(Receiver<Result<Box<Snapshot>, Error>>),
     Downloaded(Box<Snapshot>),
 }
 
@@ -53,14 +65,47 @@ struct Snapshot {
 
 impl FullBackups {
     pub fn new(context: &'static Context, monitor: BackupMonitor) -> Self {
-        Self { context, monitor, stage: Stage::Idle, next_check: Instant::now(), logged_pause: None }
+        Self {
+            context,
+            monitor,
+            stage: Stage::Idle,
+            next_check: Instant::now(),
+            next_read: Instant::now(),
+            logged_pause: None,
+            last_snapshot: LastSnapshot::default(),
+            request_pause: RequestPause::default(),
+        }
+    }
+
+    /// Starts comparing the cluster with the last snapshot, until `feed` is closed. `head` is the segment that it continues.
+    pub fn check_for_changes(&mut self, feed: &Arc<Feed>, head: Option<&Segment>) {
+        self.context.health.old_users.set(head.is_some_and(Segment::has_old_users).into());
+        // A download of an earlier feed may still be running, but will be discarded.
+        self.last_snapshot = LastSnapshot::default();
+        self.context
+            .runtime
+            .spawn(self.last_snapshot.clone().compare_with(feed.clone(), self.monitor.clone()));
+    }
+
+    /// Requests a full backup after `head` if the cluster has changed in a way that the change log does not cover.
+    pub fn request_after_change(&mut self, head: &Segment) -> Result<(), Error> {
+        let now = Instant::now();
+        if matches!(self.stage, Stage::Idle)
+            && self.last_snapshot.needs_request()
+            && self.request_pause.has_ended(now)
+        {
+            self.context.archive.request_full_backup(head.timeline, head.number)?;
+            self.last_snapshot.set_requested();
+            self.request_pause.restart(now);
+        }
+        Ok(())
     }
 
     /// Collects the result of the running step, and discards a snapshot that cannot become a full backup at `head`.
-    pub fn poll(&mut self, head: &Segment) {
+    pub fn poll(&mut self, head: &Segment) -> Result<(), Error> {
         if let Stage::Busy(result) = &self.stage {
             match result.try_recv() {
-                Ok(snapshot) => self.stage = Stage::Downloaded(snapshot),
+                Ok(snapshot) => self.stage = Stage::Downloaded(snapshot?),
                 Err(TryRecvError::Disconnected) => self.stage = Stage::Idle,
                 Err(TryRecvError::Empty) => {}
             }
@@ -73,6 +118,31 @@ impl FullBackups {
                 self.discard_snapshot();
             }
         }
+        match self.last_snapshot.has_old_users() {
+            Some(has_old_users) => self.context.health.old_users.set(has_old_users.into()),
+            None => self.read_last_snapshot(head)?,
+        }
+        Ok(())
+    }
+
+    /// Reads what an earlier feed has downloaded from the full backup before `head`.
+    fn read_last_snapshot(&mut self, head: &Segment) -> Result<(), backup::Error> {
+        if !matches!(self.stage, Stage::Idle)
+            || self.monitor.lacks_full_backup()
+            || Instant::now() < self.next_read
+        {
+            return Ok(());
+        }
+        self.next_read = Instant::now() + CHECK_INTERVAL;
+        let archive = &self.context.archive;
+        if let Some(full_backup) = archive.full_backup_before(head)? {
+            match archive.outline_of(&full_backup) {
+                Ok(outline) => self.last_snapshot.set_saved(outline, head),
+                // An audit finds the defect as well, and replaces the full backup.
+                Err(error) => drop(error.into_defect()?),
+            }
+        }
+        Ok(())
     }
 
     pub fn has_snapshot(&self) -> bool {
@@ -121,14 +191,17 @@ impl FullBackups {
     /// Starts a download. `head` is the segment that this process has just written.
     pub fn download(&mut self, feed: Arc<Feed>, head: Segment, last: DownloadRecord) -> Result<(), Error> {
         let (context, monitor) = (self.context, self.monitor.clone());
+        let last_snapshot = self.last_snapshot.clone();
         let (sender, result) = sync_channel(1);
         let work = move || {
             feed.track_leases();
             match Snapshot::download(context, &feed, head, last) {
-                Ok((snapshot, corrections)) => {
+                Ok((snapshot, corrections, outline)) => {
                     feed.correct_rows(corrections);
-                    drop(sender.send(Box::new(snapshot)));
+                    last_snapshot.set_downloaded(outline);
+                    drop(sender.send(Ok(Box::new(snapshot))));
                 }
+                Err(error @ Error::RenamedKeys) => drop(sender.send(Err(error))),
                 Err(error) => {
                     feed.correct_rows(Vec::new());
                     monitor.report_failure("cannot download a snapshot for a full backup", &error);
@@ -160,7 +233,7 @@ impl FullBackups {
                     if error.is_unreadable()
                         || matches!(error, backup::Error::Io { .. } | backup::Error::S3(_)) =>
                 {
-                    drop(sender.send(snapshot));
+                    drop(sender.send(Ok(snapshot)));
                 }
                 // The snapshot or a later segment is damaged, so a retry needs a new snapshot.
                 Err(_) => {}
@@ -173,13 +246,13 @@ impl FullBackups {
 
 impl Snapshot {
     /// Downloads a snapshot that is at least as new as `head`, and waits until `feed` has reached its revision. Also
-    /// returns the row changes that make the change log agree with the snapshot.
+    /// returns the row changes that make the change log agree with the snapshot, and its outline.
     fn download(
         context: &Context,
         feed: &Arc<Feed>,
         head: Segment,
         last: DownloadRecord,
-    ) -> Result<(Self, Vec<TableWrite>), Error> {
+    ) -> Result<(Self, Vec<TableWrite>, SnapshotOutline), Error> {
         let Context { archive, runtime, .. } = context;
         // Fail early if the download cannot start, because reading the previous full backup may take minutes.
         let bytes = runtime.block_on(Download::prepare(&feed.connection))?.bytes;
@@ -195,15 +268,19 @@ impl Snapshot {
             .full_backup_before(&head)?
             .map_or(Ok(None), |previous| replay(archive, &previous, head.number))?;
         let (logged_rows, previous) =
-            replayed.map(|replay| (replay.rows().collect(), replay.full_backup)).unzip();
+            replayed.map(|replay| (replay.logged_rows().collect(), replay.full_backup)).unzip();
         let file = Self::fetch(context, feed, &mut record)?;
         if file.revision().0 < head.header.end.revision {
             return Err(Error::StaleSnapshot);
         }
-        runtime.block_on(feed.catch_up())?;
         let base = SnapshotBase { file, earlier: head };
+        let (outline, newest) = base.inspect()?;
+        if let Some(newest) = newest {
+            runtime.block_on(check_key_name(&feed.connection, newest, base.file.revision().0))?;
+        }
+        runtime.block_on(feed.catch_up())?;
         let corrections = logged_rows.map(|rows| base.row_corrections(rows)).unwrap_or_default();
-        Ok((Self { base, previous, record, downloaded_at: Instant::now() }, corrections))
+        Ok((Self { base, previous, record, downloaded_at: Instant::now() }, corrections, outline))
     }
 
     /// Runs the download itself, and updates `record` before and after it.
@@ -272,6 +349,27 @@ impl Snapshot {
             );
         }
         Ok(())
+    }
+}
+
+/// Checks that the endpoint shows a snapshot's `key`, last written at `written`, at the snapshot's `revision`. A proxy
+/// with a namespace strips its prefix from events but not from snapshots, so the backup would mix two sets of names.
+async fn check_key_name(
+    connection: &Connection,
+    (key, written): (Bytes, i64),
+    revision: i64,
+) -> Result<(), Error> {
+    match connection.call(RangeRequest { key, revision, keys_only: true, ..RangeRequest::default() }).await {
+        Ok(response) => {
+            let found =
+                response.kvs.first().and_then(|pair| pair.decode().ok()).map(|pair| pair.mod_revision);
+            if found == Some(written) { Ok(()) } else { Err(Error::RenamedKeys) }
+        }
+        // The revision may have been compacted during the download, which proves nothing.
+        Err(error) => {
+            tracing::debug!(%error, "cannot compare a key with the snapshot");
+            Ok(())
+        }
     }
 }
 

@@ -37,9 +37,15 @@ impl Listing {
             // segment, instead of starting two timelines.
             let is_used = last.is_some() || !archive.full_backup_numbers(timeline)?.is_empty();
             next_timeline = next_timeline.max(timeline + u64::from(is_used));
-            let Some(head) = last.map_or(Ok(None), |last| Head::read(archive, timeline, last))? else {
-                continue;
-            };
+            let head = last.map_or(Ok(None), |last| Head::read(archive, timeline, last))?;
+            // Damaged segments do not show whether they were encrypted, but the timeline's full backups do.
+            if archive.key_id().is_none()
+                && head.as_ref().is_none_or(|head| head.is_damaged)
+                && let Some(key) = archive.full_backup_key_after(timeline, 0)?
+            {
+                return Err(Error::MissingKey(key));
+            }
+            let Some(head) = head else { continue };
             let is_own = head.segment.cluster() == Some(cluster);
             if let Some(key) = &head.segment.key
                 && (archive.key_id().is_none() || (is_own && !archive.has_key(key)))

@@ -36,6 +36,7 @@ pub(super) struct Health {
     pub writer_metrics: Metrics,
     pub writing: IntGauge,
     pub mismatch: IntGauge,
+    pub old_users: IntGauge,
     pub downloads: IntCounter,
     last_full_backup: IntGauge,
     /// Shared by the watch, the writer and the HTTP handlers. The lock is never held during I/O.
@@ -63,6 +64,10 @@ impl Health {
             mismatch: gauge(
                 "decklog_backup_mismatch",
                 "1 if the last full backup differed from the change log",
+            ),
+            old_users: gauge(
+                "decklog_backup_users_outdated",
+                "1 while a change of users or roles is not saved",
             ),
             downloads: IntCounter::new("decklog_backup_downloads_total", "Snapshot downloads started")
                 .expect(VALID),
@@ -172,10 +177,11 @@ impl Health {
 
     fn metrics_text(&self) -> String {
         let shared = &self.writer_metrics;
-        let exported: [&dyn Collector; 8] = [
+        let exported: [&dyn Collector; 9] = [
             &self.last_full_backup,
             &self.downloads,
             &self.mismatch,
+            &self.old_users,
             &self.writing,
             &shared.backup_failures,
             &shared.backup_gaps,

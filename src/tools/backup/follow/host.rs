@@ -9,19 +9,21 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::feed::Feed;
-use crate::backup::{SegmentAuthor, records};
+use super::health::Health;
+use crate::backup::{SegmentAuthor, SourceState, records};
 use crate::base::ids::Term;
 use crate::cluster::backup_writer::{BackupHost, BackupState, Error, uptime};
 
 pub(super) struct ClientHost {
     runtime: Handle,
+    health: Arc<Health>,
     /// Replaced for each new connection. The lock is held only to read or replace the reference.
     feed: Mutex<Weak<Feed>>,
 }
 
 impl ClientHost {
-    pub fn new(runtime: Handle) -> Self {
-        Self { runtime, feed: Mutex::default() }
+    pub fn new(runtime: Handle, health: Arc<Health>) -> Self {
+        Self { runtime, health, feed: Mutex::default() }
     }
 
     pub fn attach(&self, feed: &Arc<Feed>) {
@@ -50,6 +52,11 @@ impl BackupHost for ClientHost {
 
     fn author(&self) -> Option<SegmentAuthor> {
         self.feed.lock().upgrade().map(|feed| feed.author)
+    }
+
+    fn source_state(&self) -> Option<SourceState> {
+        let has_old_users = self.health.old_users.get() == 1;
+        self.feed.lock().upgrade().map(|feed| SourceState { has_old_users, ..feed.source() })
     }
 
     /// Without a data directory, the timeline and key ID last only as long as the process.

@@ -2,10 +2,8 @@
 //! may reuse a revoked lease's ID with another TTL. But a revocation deletes the lease's keys, so a TTL stays valid for
 //! as long as one key, the lease's *witness*, remains attached.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
-
-use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::connection::Connection;
 use super::error::SourceError;
@@ -15,11 +13,7 @@ use crate::state::lease::StoredLease;
 use crate::storage::TableWrite;
 use crate::wire::etcdserverpb::LeaseTimeToLiveRequest;
 
-const CONCURRENT_LOOKUPS: usize = 32;
-/// The TTL in seconds that is saved for a lease that ended before its lookup. The deletions of its keys follow.
-const ENDED_LEASE_TTL: i64 = 60;
-
-/// The leases whose current TTL is in the change log. Its size is bounded by the number of live leases.
+/// The leases that need no further lookup. Its size is bounded by the number of live leases.
 #[derive(Default)]
 pub(super) struct KnownLeases {
     ids: HashSet<i64>,
@@ -29,19 +23,11 @@ pub(super) struct KnownLeases {
 }
 
 impl KnownLeases {
-    /// Returns the lease rows that must be recorded with `batch`, each with the revision of the put that needs it.
-    pub async fn rows_for(
-        &mut self,
-        batch: &[WatchedRevision],
-        connection: &Connection,
-    ) -> Result<Vec<(Revision, TableWrite)>, SourceError> {
+    /// Returns the leases in `batch` that need a lookup, each with the revision of its put.
+    pub fn new_in(&mut self, batch: &[WatchedRevision]) -> Vec<(Revision, LeaseId)> {
         let changes = batch.iter().flat_map(|revision| &revision.changes);
-        let new: Vec<_> = changes.filter(|change| self.is_new_after(&change.key, change.lease)).collect();
-        let ids: BTreeSet<i64> = new.iter().map(|change| change.lease).collect();
-        let lookups =
-            stream::iter(ids).map(|id| look_up(connection, id)).buffer_unordered(CONCURRENT_LOOKUPS);
-        let rows: HashMap<i64, TableWrite> = lookups.try_collect().await?;
-        Ok(new.iter().map(|change| (change.stored.at.main, rows[&change.lease].clone())).collect())
+        let new = changes.filter(|change| self.is_new_after(&change.key, change.lease));
+        new.map(|change| (change.stored.at.main, LeaseId(change.lease))).collect()
     }
 
     /// Notes that `key` now has `lease`, which is 0 after a deletion. Returns whether that lease needs a lookup.
@@ -59,11 +45,11 @@ impl KnownLeases {
     }
 }
 
-async fn look_up(connection: &Connection, id: i64) -> Result<(i64, TableWrite), SourceError> {
-    let response = connection.call(LeaseTimeToLiveRequest { id, keys: false }).await?;
+/// Returns the row of a lease, or `None` if the lease has ended.
+pub(super) async fn look_up(connection: &Connection, id: LeaseId) -> Result<Option<TableWrite>, SourceError> {
+    let response = connection.call(LeaseTimeToLiveRequest { id: id.0, keys: false }).await?;
     connection.check_cluster(response.header.as_ref())?;
-    let ttl = if response.granted_ttl > 0 { response.granted_ttl } else { ENDED_LEASE_TTL };
-    Ok((id, StoredLease { id: LeaseId(id), ttl, remaining: 0 }.row()))
+    Ok((response.granted_ttl > 0).then(|| StoredLease { id, ttl: response.granted_ttl, remaining: 0 }.row()))
 }
 
 #[cfg(test)]

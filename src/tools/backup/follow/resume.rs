@@ -23,7 +23,7 @@ const MAX_SEGMENT_READS: usize = 128;
 const MAX_BACKLOG_BYTES: usize = 48 << 20;
 /// The revision of a cluster in which no key was ever written.
 const EMPTY_REVISION: i64 = 1;
-const NOTHING_TO_COMPARE: &str = "the cluster no longer has the last saved revisions";
+pub(super) const NOTHING_TO_COMPARE: &str = "the cluster no longer has the last saved revisions";
 
 pub(super) enum Verdict {
     /// The cluster has the saved history. The watch delivers the revision after the last saved one next.

@@ -101,15 +101,30 @@ pub(super) fn claim_catch_up(context: &Context, head: &Head) -> Result<bool, Err
         return Ok(true);
     }
     tracing::info!("waiting while another process may be catching up");
+    expect_no_segment(context, head, CATCH_UP_STALL).map(|()| false)
+}
+
+/// Gives the writer of `head` a last chance before this process leaves a gap. That writer may have seemed stopped only
+/// because the target refused writes, and may hold all missing revisions in its buffer. The claim shows that the target
+/// accepts writes again.
+///
+/// # Errors
+/// `OtherWriter` if another process continues the backup meanwhile.
+pub(super) fn wait_before_gap(context: &Context, head: &Head) -> Result<(), Error> {
+    context.archive.claim_catch_up(head.segment.timeline, head.segment.number)?;
+    expect_no_segment(context, head, FOLLOWER_STALL)
+}
+
+fn expect_no_segment(context: &Context, head: &Head, duration: Duration) -> Result<(), Error> {
     let started = Instant::now();
-    while started.elapsed() < CATCH_UP_STALL {
+    while started.elapsed() < duration {
         thread::park_timeout(POLL_INTERVAL);
         context.check_running()?;
         if context.archive.has_segment(head.segment.timeline, head.segment.number + 1)? {
             return Err(Error::OtherWriter);
         }
     }
-    Ok(false)
+    Ok(())
 }
 
 /// Tracks whether another process's segments keep up with this process's cluster.

@@ -35,7 +35,7 @@ impl Follower {
         connection: &Arc<Connection>,
         resumption: Resumption,
     ) -> Result<Infallible, Error> {
-        let Resumption { continuation, start, watch } = resumption;
+        let Resumption { continuation, start, watch, source } = resumption;
         let context = self.context;
         let full_backup =
             continuation.head().map_or(Ok(None), |head| context.archive.full_backup_before(head))?;
@@ -47,9 +47,14 @@ impl Follower {
             context.health.set_restorable(None);
         }
         self.appender.maintenance.invalidate_inspection();
-        let feed = Arc::new(Feed::new(connection.clone(), self.appender.recorder.clone(), start));
+        let feed = Arc::new(Feed::new(connection.clone(), self.appender.recorder.clone(), start, source));
         self.host.attach(&feed);
         let task = context.runtime.spawn(feed.clone().run(watch, context.health.clone()));
+        self.full_backups.check_for_changes(&feed, continuation.head());
+        match continuation.head().map(|head| context.archive.recent_guesses(head)).transpose() {
+            Ok(guesses) => feed.repeat_lookups(guesses.unwrap_or_default()),
+            Err(error) => self.appender.monitor.report_failure("cannot read the last saved leases", &error),
+        }
         let mut session =
             Session { follower: self, feed: feed.clone(), continuation, saved_at: None, is_in_doubt: false };
         let result = session.run();
@@ -74,7 +79,7 @@ impl Session<'_> {
     fn run(&mut self) -> Result<(), Error> {
         // Never displace a running writer. That would cancel its download, and if this process follows a clone of the
         // cluster, the clone's writes would enter the original's timeline.
-        if self.follower.is_starting && self.continuation.previous().is_some() {
+        if self.follower.is_starting && self.continuation.head().is_some() {
             self.follower.context.runtime.block_on(async { sleep(FOLLOWER_STALL).await });
         }
         while !self.feed.is_closed() && self.follower.context.check_running().is_ok() {
@@ -86,6 +91,7 @@ impl Session<'_> {
             self.follower.appender.recorder.wait_for_entries(TICK);
         }
         // The source may be lost for good, so save what has arrived. At shutdown, first fetch the remaining writes.
+        self.follower.context.runtime.block_on(self.feed.finish_lookups());
         let goal = self.follower.appender.confirmed_goal();
         if self.continuation.head().is_some() && (goal.is_ok() || self.feed.index() > self.saved_index()) {
             let goal = goal.unwrap_or_else(|_ended| self.follower.appender.buffered_goal());
@@ -105,7 +111,7 @@ impl Session<'_> {
         match error {
             // The next save finds out who has created the segment, and the watch reports its own failures.
             Error::Target(backup::Error::Exists(_)) | Error::Source(SourceError::WatchEnded) => {}
-            Error::OtherWriter => return Err(error),
+            Error::OtherWriter | Error::RenamedKeys => return Err(error),
             Error::Writer(backup_writer::Error::HeadLost(_) | backup_writer::Error::BackupMissing) => {
                 self.follower.context.health.set_restorable(None);
                 return Err(error);
@@ -124,12 +130,12 @@ impl Session<'_> {
     fn step(&mut self) -> Result<(), Error> {
         let head = self.save_if_due()?;
         let Follower { context, appender, full_backups, .. } = &mut *self.follower;
-        full_backups.poll(&head);
+        full_backups.poll(&head)?;
         let needs_full_backup = appender.needs_full_backup(&head)?;
         let has_full_backup = !appender.monitor.lacks_full_backup();
         context.health.set_restorable(has_full_backup.then_some(head.header.end.revision));
         if !needs_full_backup {
-            return Ok(());
+            return full_backups.request_after_change(&head);
         }
         // Both steps of a full backup begin with a new segment, which proves that this process is still the writer.
         if full_backups.has_snapshot() {
@@ -182,6 +188,7 @@ impl Session<'_> {
         self.saved_at = Some(started);
         self.continuation = Continuation::Unbroken(head.clone());
         self.follower.own_author = head.header.author;
+        self.follower.has_written = true;
         self.follower.report_progress();
         Ok(head)
     }

@@ -1,0 +1,75 @@
+//! Tests that a follower saves changes to users, roles and authentication, which a watch does not show.
+
+use std::fs;
+use std::time::SystemTime;
+
+use serde_json::json;
+
+use super::restore_points::{launch_as_root, restored_state};
+use super::{Follower, calls, ctl, empty_target, etcd, with_client_certificates};
+use crate::cluster::backup::{put, state_of};
+use crate::support::certificates::CertificateOptions;
+use crate::support::peers::peer_or_skip;
+use crate::support::proxy::Proxy;
+use crate::support::server::Server;
+use crate::support::until::until;
+use crate::tls;
+
+const OUTDATED: &str = "decklog_backup_users_outdated";
+const WARNING: &str = "they had changed since";
+
+/// Enabling authentication does not change the auth revision. The deletion happens while no follower runs.
+#[tokio::test]
+async fn changes_to_authentication_are_saved_or_reported() {
+    let Some(etcd) = etcd() else { return };
+    let ((_dir, authority), backup) = (tls::authority(), empty_target());
+    authority.sign("root", &CertificateOptions::default());
+    let (launch, url) = with_client_certificates(&etcd, &authority);
+    let source = launch_as_root(launch, &url, &authority).await;
+    for line in ["user add root:secret", "user grant-role root root", "user add guest:secret"] {
+        ctl(&source, line).await;
+    }
+    let (url, revision) = (source.launch.client_url(), put(&source, "key", "value").await);
+    let follower = Follower::start(&backup, &url, &["--user=root:secret"]).await;
+    ctl(&source, "auth enable").await;
+    follower.wait_for_full_backups(2).await;
+    follower.stop().await;
+    assert_eq!(restored_state(&backup, revision, &authority).await.users.len(), 2);
+
+    // The record of a slow download delays the next one.
+    let now = SystemTime::UNIX_EPOCH.elapsed().expect("the clock is set").as_micros() as u64;
+    let record = json!({"time": now, "duration_millis": 300_000, "bytes": 0, "attempts": 0});
+    fs::write(backup.path("downloads/0000001000"), record.to_string()).expect("the file can be written");
+    ctl(&source, "--user=root:secret user delete guest").await;
+    let mut follower = Follower::start(&backup, &url, &["--user=root:secret"]).await;
+    until("a restore warns", async || backup.restore(&["--dry-run"]).await.text.contains(WARNING)).await;
+    assert_eq!(follower.metric(OUTDATED).await, 1.0);
+    follower.wait_for_status("/readyz", 200).await;
+
+    fs::remove_file(backup.path("downloads/0000001000")).expect("the file exists");
+    follower.wait_for_full_backups(1).await;
+    assert_eq!(follower.metric(OUTDATED).await, 0.0);
+    follower.stop().await;
+    let restored = backup.restore(&["--dry-run"]).await;
+    assert!(!restored.succeeds_with(&["Users:  from the full backup of 2"]).text.contains(WARNING));
+    assert_eq!(restored_state(&backup, revision, &authority).await, state_of(&source).await);
+    assert_eq!(calls(&source, "Snapshot").await, 3.0);
+}
+
+/// A proxy hides the cluster's version, so other members may run etcd 3.4, which can panic on AuthStatus.
+#[tokio::test]
+async fn user_lists_are_compared_if_a_member_may_be_too_old() {
+    let Some(etcd) = peer_or_skip("a follower of an old etcd", "etcd-oldest") else { return };
+    let (source, backup) = (Server::start(&etcd, &[]).await, empty_target());
+    ctl(&source, "user add first:secret").await;
+    put(&source, "key", "value").await;
+    let proxy = Proxy::grpc(&[source.launch.client_url()], &[]).await;
+    let follower = Follower::start(&backup, &proxy.url(), &[]).await;
+    until("two checks have started", async || calls(&source, "UserList").await >= 2.0).await;
+    assert_eq!(follower.metric(OUTDATED).await, 0.0);
+    ctl(&source, "user add second:secret").await;
+    follower.wait_for_full_backups(2).await;
+    follower.stop().await;
+    assert_eq!((calls(&source, "AuthStatus").await, calls(&source, "Snapshot").await), (0.0, 2.0));
+    assert_eq!(backup.restored_state(&[]).await, state_of(&source).await);
+}
