@@ -73,8 +73,8 @@ enum Step {
 
 #[derive(Args)]
 struct Cluster {
-    /// Also send the password or token to members that advertise `localhost`, even without verified TLS. Do not use this
-    /// through a tunnel.
+    /// Also send the password or token to members that are not in --endpoints, even without verified TLS. Do not use
+    /// this through a tunnel.
     #[arg(long = "cluster")]
     trusts_all_members: bool,
     #[command(flatten)]
@@ -115,7 +115,7 @@ impl Step {
         | Self::Finish(cluster)
         | Self::Back { cluster, .. }) = self;
         let client = cluster.connection.client(terminal::prompt_password).await?;
-        let trusted = TrustPolicy::for_migration(cluster.trusts_all_members, &cluster.connection.access.tls);
+        let trusted = TrustPolicy::from_flags(cluster.trusts_all_members, &cluster.connection.access.tls);
         let mut migration = MigrationState::poll(&client, trusted).await.map_err(|error| match &error {
             client::Error::Refused(status) if status.message() == ClientError::UserEmpty.text() => {
                 Error::NoLogin(error)

@@ -3,7 +3,7 @@
 //! An advertised URL may lead to an unrelated server: if the cluster is reached through a tunnel, `localhost` is the
 //! user's own machine. Member IDs are not secret, so only TLS or the user can vouch for a server.
 
-use super::{ClientIdentity, EtcdClient, UrlScope};
+use super::{ClientIdentity, EtcdClient};
 use crate::net::tls::TlsArguments;
 
 /// Which servers may receive the user's password or token. Each variant also trusts the servers of the variants before
@@ -14,11 +14,6 @@ pub(crate) enum TrustPolicy {
     Endpoints,
     /// Servers whose TLS certificate is verified.
     VerifiedServers,
-    /// All servers that are not on this host. `decklog move` needs to reach every member, and logs in at these servers
-    /// for compatibility with earlier releases.
-    RemoteHosts {
-        verifies: bool,
-    },
     AllMembers,
 }
 
@@ -30,14 +25,6 @@ impl TrustPolicy {
             (true, _) => Self::AllMembers,
             (false, false) => Self::VerifiedServers,
             (false, true) => Self::Endpoints,
-        }
-    }
-
-    pub(crate) fn for_migration(all_members: bool, tls: &TlsArguments) -> Self {
-        if all_members {
-            Self::AllMembers
-        } else {
-            Self::RemoteHosts { verifies: !tls.insecure_skip_tls_verify }
         }
     }
 
@@ -54,9 +41,6 @@ impl TrustPolicy {
         let is_trusted = match self {
             Self::Endpoints => false,
             Self::VerifiedServers => target.is_secure(),
-            Self::RemoteHosts { verifies } => {
-                UrlScope::of(url) == UrlScope::Network || (verifies && target.is_secure())
-            }
             Self::AllMembers => true,
         };
         // Only passwords and tokens need protection. A server cannot reuse a client certificate that was presented to

@@ -119,6 +119,22 @@ async fn no_tool_sends_credentials_to_an_unverified_url() {
     }
 }
 
+#[tokio::test]
+async fn move_sends_no_credentials_to_an_unverified_remote_host() {
+    let options = Options::with_flags(&["--bcrypt-cost=4"]);
+    let remote = "http://remote.invalid:2379";
+    let cluster = Cluster::start_customized(2, options, |member, launch| {
+        launch.more_flags.extend((member == 1).then(|| format!("--advertise-client-urls={remote}")));
+    });
+    let cluster = cluster.await;
+    let url = &cluster.urls()[0];
+    enable_auth(url).await;
+    let output =
+        decklog(&format!("move status --user=root:classified --command-timeout=50s --endpoints={url}")).await;
+    let text = output.stdout_text() + &output.stderr_text();
+    assert!(text.contains(&format!("{remote} does not use verified TLS")), "{text}");
+}
+
 /// Starts `decklog ui`, and returns its `/ui/members.json` response, which holds the status of each member.
 async fn console_members(endpoints: &str) -> String {
     let mut command = Command::new(decklog_program());
