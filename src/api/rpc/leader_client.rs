@@ -10,11 +10,15 @@ use crate::client_error::{ClientError, has_etcd_text};
 use crate::cluster::leader::{Leader, is_not_leader};
 use crate::cluster::peers::{Peers, says_removed};
 use crate::state::command::MemberChange;
+use crate::state::members::{Membership, size};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::log::member_change::Kind as Change;
 
 /// Pause before the next attempt to reach a leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a follower waits to apply a membership change that the leader has confirmed, and how often it checks.
+const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCAL_APPLY_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Sends lease and membership requests to the current leader. Cheap to clone.
 #[derive(Clone)]
@@ -150,8 +154,26 @@ impl LeaderClient {
                 Err(status) if is_not_leader(&status) && Instant::now() < deadline => {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
-                changed => return changed.map_err(|status| client_status(status, leader)),
+                Err(status) => return Err(client_status(status, leader)),
+                Ok(members) => {
+                    self.wait_until_applied(&change).await;
+                    return Ok(members);
+                }
             }
+        }
+    }
+
+    /// Waits until this member's own list shows a committed change, because clients read that list without a barrier.
+    /// The wait is bounded and cannot fail: the change may have cost the quorum, and a member may never learn of its
+    /// own removal from the raft log.
+    async fn wait_until_applied(&self, change: &MemberChange) {
+        let Some(change) = change.kind.as_ref().filter(|kind| **kind != Change::Remove(self.own.own.0))
+        else {
+            return;
+        };
+        let deadline = Instant::now() + LOCAL_APPLY_TIMEOUT;
+        while !is_applied(change, &self.own.members.now()) && Instant::now() < deadline {
+            tokio::time::sleep(LOCAL_APPLY_INTERVAL).await;
         }
     }
 
@@ -162,6 +184,23 @@ impl LeaderClient {
     pub async fn promote(&self, member: MemberId) -> Result<(), String> {
         let change = MemberChange { kind: Some(Change::Promote(member.0)), ..MemberChange::default() };
         self.change(change).await.map(drop).map_err(|status| status.message().to_owned())
+    }
+}
+
+/// Returns whether `members` reflects `change`.
+fn is_applied(change: &Change, members: &Membership) -> bool {
+    if let Some(size) = size::size_in_change(change) {
+        return members.wanted_size().unwrap_or(0) == size;
+    }
+    let listed = |id: u64| members.get(MemberId(id));
+    match change {
+        Change::Add(added) => listed(added.id).is_some(),
+        Change::Update(updated) => {
+            listed(updated.id).is_some_and(|member| member.peer_ur_ls == updated.peer_ur_ls)
+        }
+        Change::Remove(id) => members.is_removed(MemberId(*id)),
+        Change::Promote(id) => listed(*id).is_some_and(|member| !member.is_learner),
+        Change::Mixed(version) => members.mixed().unwrap_or_default() == version,
     }
 }
 

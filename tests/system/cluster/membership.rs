@@ -270,3 +270,27 @@ pub async fn check_write_and_read(cluster: &Cluster, writer: usize, reader: usiz
     cluster.put_at(writer, "k", "v").await;
     assert_eq!(cluster.count_at(reader, "k").await, 1);
 }
+
+/// Clients read the list without a barrier, and the v2 API has none.
+#[tokio::test]
+async fn a_follower_lists_a_change_as_soon_as_it_confirms_it() {
+    let options = crate::cluster::members::Options::with_flags(&["--strict-reconfig-check=false"]);
+    let cluster = Cluster::start_with(3, options.steady()).await;
+    let client = cluster_client(&cluster, (cluster.leader().await + 1) % 3);
+    let listed_urls = async |id: u64| {
+        let list = client.clone().member_list(pb::MemberListRequest::default()).await.expect("listed");
+        list.into_inner().members.into_iter().find(|member| member.id == id).map(|member| member.peer_ur_ls)
+    };
+    for round in 0..40 {
+        let [first, second] = [1, 2].map(|port| vec![format!("http://127.0.1.{}:{port}", round + 1)]);
+        let request = pb::MemberAddRequest { peer_ur_ls: first.clone(), is_learner: true };
+        let added = client.clone().member_add(request).await.expect("added").into_inner();
+        let id = added.member.expect("the new member").id;
+        assert_eq!(listed_urls(id).await, Some(first));
+        let request = pb::MemberUpdateRequest { id, peer_ur_ls: second.clone() };
+        client.clone().member_update(request).await.expect("updated");
+        assert_eq!(listed_urls(id).await, Some(second));
+        client.clone().member_remove(pb::MemberRemoveRequest { id }).await.expect("removed");
+        assert_eq!(listed_urls(id).await, None);
+    }
+}
