@@ -97,6 +97,13 @@ pub enum HubResponse {
         id: i64,
         compacted: Revision,
     },
+    /// The watcher was cancelled, because its user may no longer read its keys.
+    Denied {
+        id: i64,
+        revision: Revision,
+    },
+    /// All watchers of the stream were cancelled, because it has no user and authentication has been enabled.
+    LoginRequired,
     Events {
         id: i64,
         revision: Revision,

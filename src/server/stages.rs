@@ -139,6 +139,7 @@ pub(super) fn start(
     progress.set_applied(applied);
     progress.set_members(&tables.members);
     let (hub, hub_input, watches) = watching::connect(reader.clone(), hub_options(config));
+    let hub = hub.with_auth(tables.auth.clone());
     let mailbox = Arc::new(Mailbox::default());
     let parts = persist_parts(store, &state.keyspace, &progress, &metrics);
     let (persist, swept_through) = Persist::new(parts, compaction_is_open);

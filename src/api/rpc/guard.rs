@@ -207,12 +207,24 @@ impl Guard {
         key: &Bytes,
         range_end: &Bytes,
     ) -> Result<(), ClientError> {
+        self.reading_user(extensions, key, range_end).await.map(drop)
+    }
+
+    /// Runs the check of `check_read`, and returns the caller's user name, which is empty while authentication is
+    /// disabled.
+    pub(super) async fn reading_user(
+        &self,
+        extensions: &Extensions,
+        key: &Bytes,
+        range_end: &Bytes,
+    ) -> Result<String, ClientError> {
         if !self.auth.is_enabled() {
-            return Ok(());
+            return Ok(String::new());
         }
         Box::pin(async {
             let identity = self.identify(extensions).await?;
-            Ok(self.auth.now().check(&identity, key, range_end, Access::Read)?)
+            self.auth.now().check(&identity, key, range_end, Access::Read)?;
+            Ok(identity.user)
         })
         .await
     }

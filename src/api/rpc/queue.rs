@@ -313,9 +313,9 @@ impl WaitQueues {
         let (requests, responses) =
             self.hub.open_for(Account::of(&self.extensions)).await.map_err(stopped)?;
         let range_end = if key.ends_with(b"/") { prefix_end(&key) } else { Bytes::new() };
-        self.kv.guard.check_read(&self.extensions, &key, &range_end).await?;
+        let user = self.kv.guard.reading_user(&self.extensions, &key, &range_end).await?;
         requests
-            .create(WatchCreate { key, range_end, start_revision, id: 0, wants: options })
+            .create_for(user, WatchCreate { key, range_end, start_revision, id: 0, wants: options })
             .await
             .map_err(stopped)?;
         Ok(KeyWatcher { _requests: requests, responses })
@@ -333,13 +333,15 @@ impl KeyWatcher {
     /// Waits for the next events. An empty list means that the watcher was cancelled, for example by a compaction.
     ///
     /// # Errors
-    /// When the server stops, or has no memory for the watcher.
+    /// When the server stops or has no memory for the watcher, or the caller may no longer read the key.
     pub async fn next(&mut self) -> Result<Events, Status> {
         loop {
             match poll_fn(|context| self.responses.poll_next(context)).await.map(|queued| queued.answer) {
                 None => return Err(ClientError::Stopped.into()),
                 Some(HubResponse::Events { events, .. }) => return Ok(events),
                 Some(HubResponse::Created { .. } | HubResponse::Progress { .. }) => {}
+                Some(HubResponse::Denied { .. }) => return Err(ClientError::PermissionDenied.into()),
+                Some(HubResponse::LoginRequired) => return Err(super::watch::login_required()),
                 Some(HubResponse::Refused { reason: WatchRefusal::NotAllowed { code, text }, .. }) => {
                     return Err(Status::new(code, text));
                 }

@@ -114,15 +114,15 @@ async fn forward_requests(
                 let create = to_create(create);
                 // For the permission check, treat an empty key as the smallest key, as the watcher itself will.
                 let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key.clone() };
-                let allowed = guard.check_read(&extensions, &key, &create.range_end).await;
+                let allowed = guard.reading_user(&extensions, &key, &create.range_end).await;
                 if let Some(audited) = AuditedCall::of(&extensions) {
-                    let refusal = allowed.err().map(Status::from);
+                    let refusal = allowed.as_ref().err().copied().map(Status::from);
                     let ending = refusal.as_ref().map_or(CallEnding::OK, CallEnding::of_error);
                     let subject = || CallSubject::default().with_range("watch", &key, &create.range_end);
                     audited.record(AuditLevel::WithReads, ending, subject);
                 }
                 match allowed {
-                    Ok(()) => requests.create(create).await,
+                    Ok(user) => requests.create_for(user, create).await,
                     Err(error) => requests.refuse(error.into()).await,
                 }
             }
@@ -262,6 +262,12 @@ impl WatchResponses {
                 compact_revision: compacted.0,
                 ..self.response(id, Revision(0))
             },
+            HubResponse::Denied { id, revision } => pb::WatchResponse {
+                canceled: true,
+                cancel_reason: reason_text(ClientError::PermissionDenied.into()),
+                ..self.response(id, revision)
+            },
+            HubResponse::LoginRequired => return Err(login_required()),
             HubResponse::Progress { id, revision } => self.response(id, revision),
         };
         chunk.add(&response)
@@ -276,6 +282,12 @@ impl From<ClientError> for WatchRefusal {
     fn from(error: ClientError) -> Self {
         Self::NotAllowed { code: error.code(), text: error.text() }
     }
+}
+
+/// Returns the error that ends a stream without a user once authentication is enabled. The code makes etcd's client log
+/// in and resume its watches.
+pub(super) fn login_required() -> Status {
+    Status::unavailable("decklog: authentication has been enabled; log in and retry")
 }
 
 /// Returns the `cancel_reason` for a rejected watcher. As in etcd, a negative start revision gets the message of the

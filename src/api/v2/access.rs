@@ -24,6 +24,7 @@ use crate::state::auth::{Access, Identity, ROOT, UserDirectory};
 use crate::telemetry::audit::AuditedCall;
 
 /// An authenticated v2 caller. Its identity is empty while authentication is disabled.
+#[derive(Clone)]
 pub(super) struct V2User {
     identity: Identity,
     users: Arc<UserDirectory>,
@@ -88,6 +89,12 @@ impl V2Api {
 }
 
 impl V2User {
+    /// Makes later checks use `users` instead of the users and roles at the time of the login.
+    pub fn refresh(&mut self, users: Arc<UserDirectory>) {
+        self.identity.revision = users.revision();
+        self.users = users;
+    }
+
     pub fn may_read(&self, path: &NodePath) -> Result<NodePermissions, V2Error> {
         self.permissions(path, &[Access::Read])
     }

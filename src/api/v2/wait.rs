@@ -24,7 +24,7 @@ struct Waiter {
     api: Arc<V2Api>,
     path: NodePath,
     wait: NodeWait,
-    permissions: NodePermissions,
+    user: V2User,
     /// Never used, but dropping this sender would close the watch stream.
     _requests: StreamRequests,
     responses: StreamResponses,
@@ -50,10 +50,7 @@ impl V2Api {
         path: NodePath,
         wait: NodeWait,
     ) -> Result<(i64, BoxStream<'static, Bytes>), V2Error> {
-        let permissions = user.may_read(&path)?;
-        if wait.is_recursive {
-            permissions.check(true)?;
-        }
+        let permissions = check_wait(user, &path, &wait)?;
         let index = self.kv.reader.revision().0;
         let since = if wait.since == 0 { index + 1 } else { i64::try_from(wait.since).unwrap_or(i64::MAX) };
         let is_watched_alone =
@@ -70,7 +67,7 @@ impl V2Api {
             api: self,
             path,
             wait,
-            permissions,
+            user: user.clone(),
             _requests: requests,
             responses,
             _permit: permit,
@@ -169,7 +166,13 @@ impl Waiter {
     async fn receive(&mut self) -> Result<(), V2Error> {
         self.changes.shrink_to_fit();
         match poll_fn(|context| self.responses.poll_next(context)).await.map(|queued| queued.answer) {
-            Some(HubResponse::Events { events, .. }) => events.iter().try_for_each(|event| self.add(event)),
+            Some(HubResponse::Events { events, .. }) => {
+                // The user may have lost the permission while waiting. The hub cannot check that, because the watched
+                // range is wider than the node.
+                self.user.refresh(self.api.auth.guard.auth.now());
+                let permissions = check_wait(&self.user, &self.path, &self.wait)?;
+                events.iter().try_for_each(|event| self.add(event, permissions))
+            }
             Some(HubResponse::Created { .. } | HubResponse::Progress { .. }) => Ok(()),
             Some(HubResponse::Compacted { .. }) => Err(ClientError::Compacted.into()),
             _ => Err(ClientError::Stopped.into()),
@@ -178,11 +181,11 @@ impl Waiter {
 
     /// Queues a v3 event if it concerns this wait. Filtering is needed because the watched range also covers siblings,
     /// such as `/a-b` for `/a`.
-    fn add(&mut self, event: &EncodedEvent) -> Result<(), V2Error> {
+    fn add(&mut self, event: &EncodedEvent, permissions: NodePermissions) -> Result<(), V2Error> {
         let event = event.decode().map_err(|error| V2Fault::Internal.of(error))?;
         let pair = decode(&event.kv.unwrap_or_default())?;
         let Some((path, is_dir)) = NodePath::of_key(KEYS, &pair.key) else { return Ok(()) };
-        let is_watched_node = path == self.path && self.permissions.allows(is_dir);
+        let is_watched_node = path == self.path && permissions.allows(is_dir);
         if is_watched_node || (self.wait.is_recursive && path.is_visible_in(&self.path)) {
             let (is_deletion, previous) =
                 (event.r#type == EventType::Delete as i32, event.prev_kv.as_ref().map(decode).transpose()?);
@@ -190,4 +193,13 @@ impl Waiter {
         }
         Ok(())
     }
+}
+
+/// Checks that `user` may wait for changes of the node at `path`.
+fn check_wait(user: &V2User, path: &NodePath, wait: &NodeWait) -> Result<NodePermissions, V2Error> {
+    let permissions = user.may_read(path)?;
+    if wait.is_recursive {
+        permissions.check(true)?;
+    }
+    Ok(permissions)
 }

@@ -2,10 +2,12 @@
 //! changes and requests.
 
 mod catch_up;
+mod permissions;
 mod rounds;
 mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 use std::time::{Duration, Instant};
 
@@ -16,6 +18,7 @@ use super::watcher::{StreamId, StreamState, Watcher, WatcherId};
 use super::{ALL_WATCHERS, HubResponse, QueuedResponse, Stats};
 use crate::base::ids::Revision;
 use crate::base::reply_queue::Outbox;
+use crate::state::auth::{Auth, UserDirectory};
 use crate::state::mvcc::{self, Reader};
 
 /// The number of watchers that can be served in the time that it takes to wake a thread.
@@ -61,6 +64,9 @@ pub struct Hub {
     reader: Reader,
     options: HubOptions,
     stats: Stats,
+    pub(super) auth: Auth,
+    /// The users and roles against which all watchers have been checked.
+    checked_users: Arc<UserDirectory>,
     /// The revision up to which the hub has processed changes. Watchers that are in sync have received all their events
     /// up to it.
     revision: Revision,
@@ -100,6 +106,8 @@ impl Hub {
             reader,
             options,
             stats,
+            auth: Auth::default(),
+            checked_users: Arc::default(),
             streams: HashMap::new(),
             outbox: Outbox::default(),
             watchers: Vec::new(),
@@ -165,6 +173,7 @@ impl Hub {
             self.handle_missed_changes();
             return Ok(());
         }
+        self.enforce_permissions();
         let mut changes = batch.changes.as_slice();
         self.last_batch_watchers = 0;
         while !changes.is_empty() {
@@ -231,6 +240,7 @@ impl Hub {
                 let response = self.create(stream, &create);
                 self.push(stream, QueuedResponse::new(response, stream_permit));
             }
+            StreamCommand::CreateFor(user, create) => self.create_for(stream, user, &create, stream_permit),
             StreamCommand::Refuse(reason) => {
                 let response = HubResponse::Refused { reason, revision: self.reader.revision() };
                 self.push(stream, QueuedResponse::new(response, stream_permit));

@@ -100,6 +100,12 @@ impl StreamRequests {
         self.request(StreamCommand::Create(create)).await
     }
 
+    /// Creates a watcher that ends when `user` may no longer read its keys. The name is empty for a client that has not
+    /// logged in, which is allowed only while authentication is disabled.
+    pub(crate) async fn create_for(&self, user: String, create: WatchCreate) -> Result<(), HubStopped> {
+        self.request(StreamCommand::CreateFor(user, create)).await
+    }
+
     /// Queues the rejection of a create request, so that the client receives it in order with the other responses.
     ///
     /// # Errors

@@ -16,6 +16,7 @@ use crate::base::ids::Revision;
 use crate::base::inbox::{Receiver, Sender, WaitResult, bounded};
 use crate::base::memory;
 use crate::base::reply_queue::Outbox;
+use crate::state::auth::Auth;
 use crate::state::mvcc::{self, Change, Reader};
 
 /// The maximum number of requests from all streams in the hub's inbox.
@@ -63,6 +64,8 @@ pub(super) enum HubEvent {
 pub(super) enum StreamCommand {
     Open(Box<StreamState>),
     Create(WatchCreate),
+    /// Creates a watcher that ends when the named user may no longer read its keys.
+    CreateFor(String, WatchCreate),
     Refuse(WatchRefusal),
     Cancel(i64),
     Progress,
@@ -206,6 +209,12 @@ pub fn connect(reader: Reader, options: HubOptions) -> (HubThread, HubInput, Hub
 }
 
 impl HubThread {
+    /// Makes the hub enforce the permissions in `auth` on the watchers that were created for a user.
+    pub(crate) fn with_auth(self, auth: Auth) -> Self {
+        self.hub.lock().auth = auth;
+        self
+    }
+
     /// Runs the hub until `apply` has stopped and all its changes have been delivered or queued.
     ///
     /// # Errors

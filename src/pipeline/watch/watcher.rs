@@ -109,6 +109,9 @@ pub(super) struct StreamState {
     /// it yet.
     pub latest_created: Revision,
     pub account: Account,
+    /// The user whose permissions apply to the watchers, which is empty for a client that has not logged in. `None` if
+    /// the stream's owner checks permissions itself.
+    pub user: Option<String>,
     /// Whether the last send succeeded and left at most `LIGHT_BYTES` of unread events. A light stream may catch up
     /// even while other streams have exhausted the memory budget for events, so that stalled clients do not block one
     /// that keeps reading.
@@ -137,6 +140,7 @@ impl StreamState {
             latest_start: Revision(0),
             latest_created: Revision(0),
             account,
+            user: None,
             is_light: true,
             sender,
             pending: VecDeque::new(),

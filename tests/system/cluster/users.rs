@@ -6,6 +6,7 @@ mod calls;
 mod logins;
 mod tokens;
 mod usage;
+mod watches;
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,12 +1,13 @@
 //! Tests which requests the v2 API must refuse.
 
+use std::io::Read;
 use std::process::Command;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use decklog::net::WireProtocol;
 
-use super::{call, send};
+use super::{call, read_through, send};
 use crate::support::captured::CapturedProcess;
 use crate::support::http_client;
 use crate::support::peers::peer_or_skip;
@@ -88,6 +89,42 @@ async fn users_have_only_their_v3_permissions() {
             format!("HTTP/1.1 {status}").as_bytes(),
             "{name} {key}"
         );
+    }
+}
+
+#[tokio::test]
+async fn a_stream_ends_with_its_permission() {
+    let server = Server::start(decklog_program(), &["--enable-v2", "--bcrypt-cost=4"]).await;
+    let ctl = |args: &str| {
+        let mut command = Command::new(decklog_program());
+        command.args(["ctl", "--endpoints", &server.launch.client_url()]).args(args.split(' '));
+        assert_eq!(CapturedProcess::run(&mut command, "", LIMIT).expect("it ends").code, Some(0), "{args}");
+    };
+    let send_as = |user: &str, line: &str| {
+        let header = format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(user));
+        send(server.launch.client_port, line, &header)
+    };
+    let put = |value: &str| {
+        let mut stream = send_as("root:secret", &format!("PUT /keys/shown value={value}"));
+        assert!(http_client::read(&mut stream).expect("a response").status < 300);
+    };
+    let wait = |user| {
+        let mut stream = send_as(user, "GET /keys/shown?wait=true&stream=true");
+        read_through(&mut stream, "200 OK");
+        stream
+    };
+    let anonymous = wait("");
+    SETUP_CALLS.into_iter().for_each(&ctl);
+    let mut app = wait("app:word");
+    ctl("role add unrelated --user=root:secret");
+    put("allowed");
+    read_through(&mut app, "allowed");
+    ctl("user revoke-role app part --user=root:secret");
+    put("withheld");
+    for (mut stream, value) in [(anonymous, "allowed"), (app, "withheld")] {
+        let mut rest = String::new();
+        stream.read_to_string(&mut rest).expect("the response ends");
+        assert!(!rest.contains(value), "{rest}");
     }
 }
 

@@ -25,6 +25,7 @@ impl Hub {
     /// # Errors
     /// A disk error.
     pub fn catch_up(&mut self) -> Result<(), mvcc::Error> {
+        self.enforce_permissions();
         let Some((from, stream)) = self.next_slice() else {
             return Ok(());
         };

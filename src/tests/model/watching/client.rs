@@ -211,6 +211,7 @@ impl Client {
                 active.watcher.check_progress(naive, revision.0);
                 counts.watcher_progress += 1;
             }
+            HubResponse::Denied { .. } | HubResponse::LoginRequired => panic!("the watchers have no user"),
         }
     }
 
