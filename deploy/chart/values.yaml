@@ -109,7 +109,7 @@ backup:
   restore: false
 
 # Bootstraps from other data. These settings apply only while all members are empty; delete any pods that are already
-# waiting. The restored data keeps its root password, so provide that password in auth.existingSecret.
+# waiting. Restored data with authentication keeps its root password, so provide that password in auth.existingSecret.
 restore:
   # Another cluster's backup or a snapshot file: s3://BUCKET/PREFIX, or a path in the pods. It is accessed read-only,
   # with the key and S3 settings from `backup`. Members wait until it exists.

@@ -131,6 +131,7 @@ pub(super) fn start(
     let OpenedDataDir { data_dir, store, state, compaction_is_open, node, importer, metrics, removed } =
         opened;
     let (reader, applied, tables) = (state.keyspace.reader(), store.applied(), state.tables.clone());
+    root_user::record_restored_users(config, applied, &tables.auth.now())?;
     let replayed_through = LogIndex(raft::Storage::last_index(node.log()).expect("the log is in memory"));
     let (peer_thread, peers, raft_thread, parts) =
         consensus(config, node, (&data_dir, removed, &tables), (&metrics, &server_tls.peers), startup)?;

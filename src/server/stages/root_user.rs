@@ -4,6 +4,9 @@
 //! The setup consists of four ordinary commands, which several members may propose concurrently. Each member proposes
 //! the next step that the replicated state lacks, so it also completes the work of a member that crashed. After any
 //! other change to users or roles, the file has no effect.
+//!
+//! In a restored cluster, only the changes since the restore count. Root then also gets the password from the file,
+//! because nobody needed the old one while authentication was disabled, and it may be lost.
 
 use std::time::Duration;
 
@@ -11,14 +14,16 @@ use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use super::super::Error;
+use super::super::restore::RESTORED;
 use super::Stages;
+use crate::base::ids::LogPosition;
 use crate::base::version::RELEASE_OF_USERS;
 use crate::cluster::peers::Peers;
 use crate::config::{Config, NamedFile, read_password_file};
 use crate::pipeline::consensus::{ConsensusError, Handle};
 use crate::state::Tables;
-use crate::state::auth::{Passwords, ROOT, UserDirectory};
-use crate::state::command::{AuthChange, Kind};
+use crate::state::auth::{Identity, Passwords, ROOT, UserDirectory};
+use crate::state::command::{AuthChange, Command, Kind};
 use crate::storage::datadir::DataDirPaths;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::log::auth_change::Kind as Change;
@@ -28,8 +33,17 @@ use crate::wire::log::auth_change::Kind as Change;
 const RELEASES_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The state of users and roles from which the setup starts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Empty,
+    /// Restored users with authentication disabled. The value is their `other_changes_since_restore`.
+    Restored(u64),
+}
+
 pub(super) struct RootSetup {
     file: NamedFile,
+    paths: DataDirPaths,
     consensus: Handle,
     tables: Tables,
     peers: Peers,
@@ -47,11 +61,27 @@ pub(in crate::server) fn check_root_password_file(config: &Config) -> Result<(),
     }
 }
 
+/// At the first start of restored data that has users but no authentication, records that the setup must enable it.
+/// `applied` is the store's position, whose term is that of a restore until a leader has been elected. The record is
+/// durable before that, so a crash during the setup cannot leave the cluster open.
+pub(super) fn record_restored_users(
+    config: &Config,
+    applied: LogPosition,
+    users: &UserDirectory,
+) -> Result<(), Error> {
+    let is_restored_open = applied.term <= RESTORED.term && users.is_used() && !users.is_enabled();
+    if is_restored_open && config.member.features.root_password_file.is_some() {
+        DataDirPaths::of(&config.data_dir, None).record_restored_users(other_changes_since_restore(users))?;
+    }
+    Ok(())
+}
+
 impl RootSetup {
     /// Returns `None` if `--initial-root-password-file` is not set.
     pub(super) fn of(stages: &Stages, config: &Config) -> Option<Self> {
         Some(Self {
             file: config.member.features.root_password_file.clone()?,
+            paths: DataDirPaths::of(&config.data_dir, None),
             consensus: stages.consensus.clone(),
             tables: stages.tables.clone(),
             peers: stages.peers.clone(),
@@ -62,7 +92,9 @@ impl RootSetup {
     /// Sets up the root user if necessary, and returns when clients may be served. The caller must have passed a read
     /// barrier, so that the local user table is up to date.
     pub(super) async fn run(&self) -> Result<(), Error> {
-        if next_step(&self.tables.auth.now(), "").is_some() {
+        let origin = self.paths.restored_users()?.map_or(Origin::Empty, Origin::Restored);
+        let users = self.tables.auth.now();
+        if origin.is_untouched(&users) && (!users.is_enabled() || origin != Origin::Empty) {
             if self.consensus.progress().is_standby() {
                 tracing::warn!(
                     "authentication is OFF, and a standby cannot enable it: set {} on the voters",
@@ -70,7 +102,10 @@ impl RootSetup {
                 );
                 return Ok(());
             }
-            self.set_up().await?;
+            self.set_up(origin).await?;
+        }
+        if origin != Origin::Empty {
+            self.paths.forget_restored_users()?;
         }
         if !self.tables.auth.is_enabled() {
             tracing::warn!(
@@ -82,21 +117,18 @@ impl RootSetup {
         Ok(())
     }
 
-    async fn set_up(&self) -> Result<(), Error> {
+    async fn set_up(&self, origin: Origin) -> Result<(), Error> {
         let password = read(&self.file)?;
         self.check_members().await?;
         let hash = self.passwords.hash(password.clone()).await.map_err(|error| refusal(&self.file, error))?;
-        while let Some(step) = next_step(&self.tables.auth.now(), &hash) {
-            match self.consensus.propose(Kind::Auth(AuthChange { kind: Some(step) }).into()).await {
-                Ok(_) => {}
-                Err(ConsensusError::Stopped) => return Err(Error::NotReady(ConsensusError::Stopped)),
-                // Another member proposed this step first, or the leader has changed. The next iteration determines
-                // from the state which step remains.
-                Err(error) => {
-                    tracing::debug!(%error, "a root user setup step failed");
-                    sleep(RETRY_INTERVAL).await;
-                }
+        while let Some(step) = next_step(&self.tables.auth.now(), origin, &hash) {
+            // Only the leader deletes root. A second deletion could follow the step that adds root again, and would end
+            // the setup with authentication disabled.
+            if matches!(step, Change::UserDelete(_)) && !self.consensus.status().is_leader {
+                sleep(RETRY_INTERVAL).await;
+                continue;
             }
+            self.propose(Kind::Auth(AuthChange { kind: Some(step) }).into()).await?;
         }
         let users = self.tables.auth.now();
         let Some(root) = users.user(ROOT).filter(|_| users.is_enabled()) else { return Ok(()) };
@@ -105,10 +137,45 @@ impl RootSetup {
             || self.passwords.is_correct(password, root.password.to_vec()).await == Ok(true)
         {
             tracing::info!("authentication is enabled with the root password from {setting}");
-        } else {
+        } else if origin == Origin::Empty {
             tracing::warn!(
                 "authentication is enabled, but root already had a different password from the one in {setting}"
             );
+        } else {
+            self.replace_password(origin, hash).await?;
+            tracing::info!(
+                "authentication is enabled, and the restored root has the password from {setting}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Replaces the password of a restored root. This comes last, because it is the only step that raises the auth
+    /// revision each time that a member proposes it.
+    async fn replace_password(&self, origin: Origin, hashed_password: String) -> Result<(), Error> {
+        let request = pb::AuthUserChangePasswordRequest {
+            name: ROOT.to_owned(),
+            hashed_password,
+            ..Default::default()
+        };
+        let change = AuthChange { kind: Some(Change::ChangePassword(request)) };
+        while origin.is_untouched(&self.tables.auth.now()) {
+            let root = Identity { user: ROOT.to_owned(), revision: self.tables.auth.now().revision() };
+            self.propose(root.command(Kind::Auth(change.clone()))).await?;
+        }
+        Ok(())
+    }
+
+    /// Proposes a step. Succeeds even if another member proposed it first or the leader has changed, so the caller must
+    /// determine from the state which step remains.
+    async fn propose(&self, step: Command) -> Result<(), Error> {
+        match self.consensus.propose(step).await {
+            Ok(_) => {}
+            Err(ConsensusError::Stopped) => return Err(Error::NotReady(ConsensusError::Stopped)),
+            Err(error) => {
+                tracing::debug!(%error, "a root user setup step failed");
+                sleep(RETRY_INTERVAL).await;
+            }
         }
         Ok(())
     }
@@ -134,17 +201,51 @@ impl RootSetup {
     }
 }
 
+impl Origin {
+    /// Returns whether nothing but steps of the setup has happened to users and roles since this origin.
+    fn is_untouched(self, users: &UserDirectory) -> bool {
+        match self {
+            Self::Empty => other_changes(users) == other_changes(&UserDirectory::default()),
+            Self::Restored(at_restore) => other_changes_since_restore(users) == at_restore,
+        }
+    }
+}
+
+/// Returns whether root exists, whether its role exists, and whether root has that role.
+fn done_steps(users: &UserDirectory) -> [bool; 3] {
+    [users.user(ROOT).is_some(), users.role(ROOT).is_some(), users.has_role(ROOT, ROOT)]
+}
+
+/// Returns a counter that the steps of the setup leave unchanged, and that all other changes increase. It is based on
+/// the auth revision, which each change increments by one, as does disabling authentication.
+fn other_changes(users: &UserDirectory) -> u64 {
+    users.revision().wrapping_sub(done_steps(users).into_iter().map(u64::from).sum())
+}
+
+/// Returns `other_changes` as it is once a root that cannot have a password has been deleted, which is the first step
+/// of the setup in a restored cluster.
+fn other_changes_since_restore(users: &UserDirectory) -> u64 {
+    match is_root_passwordless(users) {
+        true => users.revision().wrapping_add(u64::from(users.role(ROOT).is_none())),
+        false => other_changes(users),
+    }
+}
+
+fn is_root_passwordless(users: &UserDirectory) -> bool {
+    users.user(ROOT).and_then(|root| root.options).is_some_and(|options| options.no_password)
+}
+
 /// Returns the next command of the root user's setup, or `None` if authentication is enabled or anything other than
-/// these steps has happened. Other changes are detected through the auth revision, which each change increments by one,
-/// as does disabling authentication.
-fn next_step(users: &UserDirectory, hash: &str) -> Option<Change> {
-    let done = [users.user(ROOT).is_some(), users.role(ROOT).is_some(), users.has_role(ROOT, ROOT)];
-    let changes = users.revision() - UserDirectory::default().revision();
-    if users.is_enabled() || changes != done.iter().map(|is_done| u64::from(*is_done)).sum::<u64>() {
+/// these steps has happened.
+fn next_step(users: &UserDirectory, origin: Origin, hash: &str) -> Option<Change> {
+    if users.is_enabled() || !origin.is_untouched(users) {
         return None;
     }
     let name = ROOT.to_owned();
-    Some(match done {
+    if origin != Origin::Empty && is_root_passwordless(users) {
+        return Some(Change::UserDelete(pb::AuthUserDeleteRequest { name }));
+    }
+    Some(match done_steps(users) {
         [false, ..] => {
             let hashed_password = hash.to_owned();
             Change::UserAdd(pb::AuthUserAddRequest { name, hashed_password, ..Default::default() })

@@ -8,13 +8,16 @@ use std::path::{Path, PathBuf, absolute};
 
 use super::layout::MEMBER;
 use super::unopened::is_abandoned;
-use super::{DataDirPaths, Error, io_error};
+use super::{DataDirPaths, Error, io_error, replace_file};
 use crate::storage::access::LOST_AND_FOUND;
 use crate::storage::disk::{fsync_dir, private_file};
 
 /// The name of the file in `member/` that marks an unfinished restore. It contains the path of the WAL, which may be
 /// outside `member/`.
 const MARK: &str = "restoring";
+/// The name of the file in `member/` that exists while authentication must still be enabled for restored users. It
+/// holds a decimal number that identifies their state.
+const RESTORED_USERS: &str = "restored-users";
 
 /// A restore in progress. Its lock keeps a second restore out.
 pub(crate) struct RestoreMark {
@@ -130,6 +133,29 @@ impl RestoreMark {
             return Err(io_error(root, io::Error::other(why)));
         }
         Ok(())
+    }
+}
+
+impl DataDirPaths {
+    /// Returns the number that `record_restored_users` has stored, if any.
+    pub(crate) fn restored_users(&self) -> Result<Option<u64>, Error> {
+        let path = self.member_dir.join(RESTORED_USERS);
+        let read = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            text => text.and_then(|text| text.trim().parse().map_err(io::Error::other)),
+        };
+        read.map(Some).map_err(|source| io_error(&path, source))
+    }
+
+    /// Durably records that authentication must still be enabled for the restored users that `state` identifies.
+    pub(crate) fn record_restored_users(&self, state: u64) -> Result<(), Error> {
+        replace_file(&self.member_dir, &format!("{RESTORED_USERS}.new"), RESTORED_USERS, &state.to_string())
+            .map_err(|source| io_error(&self.member_dir.join(RESTORED_USERS), source))
+    }
+
+    pub(crate) fn forget_restored_users(&self) -> Result<(), Error> {
+        let path = self.member_dir.join(RESTORED_USERS);
+        fs::remove_file(&path).map_err(|source| io_error(&path, source))
     }
 }
 
