@@ -5,7 +5,7 @@
 #
 # A member that loses its volume rejoins automatically (docs/self-managing.md).
 # All members share one machine, so the cluster is not highly available. In production, give each member its own host.
-# TLS is disabled, so any container on the `members` network can join the cluster. See docs/tls.md to enable mTLS.
+# TLS and authentication are disabled, so any container on the `members` network can join the cluster. See docs/tls.md.
 x-member: &member
   image: ${DECKLOG_IMAGE:-decklog:latest}
   restart: unless-stopped

@@ -145,6 +145,11 @@ impl Leader {
         )
     }
 
+    /// Waits until this member, which must be the leader, has applied every committed entry.
+    pub(crate) async fn catch_up(&self) -> Result<(), Status> {
+        self.confirm_leadership(self.leader_term()?).await
+    }
+
     /// Confirms with a read barrier that this member still leads in `term`.
     async fn confirm_leadership(&self, term: Term) -> Result<(), Status> {
         self.consensus.read_barrier().await.map_err(ClientError::from)?;

@@ -71,6 +71,11 @@ pub(super) fn build(
 }
 
 impl super::Config {
+    /// Returns whether a TCP peer URL accepts connections without a certificate.
+    pub(crate) fn has_open_peer_port(&self) -> bool {
+        open_port_warning(&self.listen, &self.peer_tls).is_some()
+    }
+
     /// Returns the warning about peer URLs that require no certificate, unless the startup warnings already include it.
     pub(crate) fn open_peer_port_warning(&self) -> Option<String> {
         open_port_warning(&self.listen, &self.peer_tls).filter(|warning| !self.warnings.contains(warning))
@@ -84,7 +89,7 @@ pub(super) fn open_port_warning(listen: &ListenConfig, tls: &TlsConfig) -> Optio
         |url: &Url| url.socket_path().is_none() && !(url.is_secure() && tls.requires_client_certificates());
     listen.peer.iter().any(is_open).then(|| {
         "the peer URLs do not require a certificate, so any process that reaches them can join the cluster \
-         and read all data; use https with --peer-trusted-ca-file"
+         and read all data (with authentication enabled, only by impersonating a member); use https with --peer-trusted-ca-file"
             .to_owned()
     })
 }

@@ -76,7 +76,7 @@ pub async fn warn_about_peer_port(
         tokio::time::sleep(CA_INTERVAL).await;
     }
     tracing::warn!(
-        "the peer port trusts the client CA or a related one, so a client may be able to join as a member and \
+        "the peer port trusts the client CA or a related one, so a client may be able to impersonate a member and \
          read all data without a password; use a separate peer CA (see docs/tls.md#from-one-ca-to-two)"
     );
 }

@@ -23,7 +23,8 @@ use crate::wire::membershippb::ClusterMemberAttrSetRequest;
 /// which is ignored when loading.
 const NO_MEMBER: u64 = 0;
 
-/// The key prefix for the rows of removed members. The member ID follows it.
+/// The key prefix for the rows of removed members. The member ID follows it. The value is empty, or a `Member` with only
+/// the peer URLs while the member is rejoining.
 const REMOVED: u8 = b'r';
 /// The key of the row that holds a downgrade's target version. Releases without downgrade support treat this row as
 /// corrupt.
@@ -49,6 +50,9 @@ impl Member {
 pub struct Membership {
     members: BTreeMap<MemberId, Member>,
     removed: BTreeSet<MemberId>,
+    /// The peer URLs of removed members that are rejoining under a new ID. Applying an entry must never depend on them,
+    /// because earlier releases do not keep them.
+    rejoining: BTreeMap<MemberId, Vec<String>>,
     /// The target version, while a downgrade is in progress.
     downgrade: Option<String>,
     /// etcd's cluster version, while the cluster may contain etcd members.
@@ -89,7 +93,10 @@ impl Membership {
             if let [REMOVED, id @ ..] = key.as_ref()
                 && let Ok(id) = <[u8; 8]>::try_from(id)
             {
-                membership.removed.insert(MemberId(u64::from_be_bytes(id)));
+                let id = MemberId(u64::from_be_bytes(id));
+                let urls = Member::decode(value).map_err(|source| damaged(source.to_string()))?.peer_ur_ls;
+                membership.removed.insert(id);
+                membership.rejoining.extend((!urls.is_empty()).then_some((id, urls)));
                 continue;
             }
             let member = Member::decode(value).map_err(|source| damaged(source.to_string()))?;
@@ -107,10 +114,17 @@ impl Membership {
     /// Returns the whole membership as rows of the member table.
     pub fn rows(&self) -> Vec<TableWrite> {
         let members = self.members.iter().map(|(id, member)| row(*id, Some(member)));
-        let removed = self.removed.iter().map(|id| removed_row(*id));
+        let removed = self.removed.iter().map(|id| self.removed_row(*id));
         let settings =
             [version_row(DOWNGRADE, self.downgrade()), version_row(MIXED, self.mixed()), size_row(self.size)];
         members.chain(removed).chain(settings.into_iter().filter(|row| row.value.is_some())).collect()
+    }
+
+    fn removed_row(&self, id: MemberId) -> TableWrite {
+        let key = [&[REMOVED][..], &id.0.to_be_bytes()].concat().into();
+        let peer_ur_ls = self.rejoining.get(&id).cloned().unwrap_or_default();
+        let value = Member { peer_ur_ls, ..Member::default() }.encode_to_vec();
+        TableWrite { table: Table::Member, key, value: Some(value.into()) }
     }
 
     /// Returns the IDs of the voters, in the form that raft uses.
@@ -149,6 +163,12 @@ impl Membership {
 
     pub fn is_removed(&self, id: MemberId) -> bool {
         self.removed.contains(&id)
+    }
+
+    /// Returns whether the member at this peer URL was removed as the first step of a rejoin, and has not been added
+    /// again.
+    pub(crate) fn is_rejoining(&self, url: &str) -> bool {
+        self.rejoining.values().flatten().any(|rejoining| rejoining == url)
     }
 
     pub(crate) fn with_downgrade(self, downgrade: Option<String>) -> Self {
@@ -237,6 +257,9 @@ impl Membership {
             self.size = Some(size).filter(|size| *size > 0);
             return Ok(());
         }
+        if let Some(Change::Add(member) | Change::Update(member)) = &change.kind {
+            self.rejoining.retain(|_, urls| !urls.iter().any(|url| member.peer_ur_ls.contains(url)));
+        }
         match &change.kind {
             Some(Change::Add(member)) => {
                 if self.is_at_start_of_etcd_log() {
@@ -245,7 +268,9 @@ impl Membership {
                 self.members.insert(MemberId(member.id), member.clone());
             }
             Some(Change::Remove(id)) => {
-                self.members.remove(&MemberId(*id));
+                if let Some(member) = self.members.remove(&MemberId(*id)).filter(|_| change.rejoins) {
+                    self.rejoining.insert(MemberId(*id), member.peer_ur_ls);
+                }
                 self.removed.insert(MemberId(*id));
             }
             Some(Change::Promote(id)) => {
@@ -295,11 +320,6 @@ fn row(id: MemberId, member: Option<&Member>) -> TableWrite {
     TableWrite { table: Table::Member, key, value: member.map(|member| member.encode_to_vec().into()) }
 }
 
-fn removed_row(id: MemberId) -> TableWrite {
-    let key = [&[REMOVED][..], &id.0.to_be_bytes()].concat().into();
-    TableWrite { table: Table::Member, key, value: Some(Bytes::new()) }
-}
-
 fn version_row(key: &'static [u8], version: Option<&str>) -> TableWrite {
     let value = version.map(|version| Bytes::copy_from_slice(version.as_bytes()));
     TableWrite { table: Table::Member, key: Bytes::from_static(key), value }
@@ -347,17 +367,20 @@ impl Members {
         let mut rows = self.rows.lock();
         if let Some(Change::Remove(id)) = &change.kind {
             rows.push(row(MemberId(*id), None));
-            rows.push(removed_row(MemberId(*id)));
+            rows.push(membership.removed_row(MemberId(*id)));
         }
+        let before = self.now();
+        let rejoined = before.rejoining.keys().filter(|id| !membership.rejoining.contains_key(id));
+        rows.extend(rejoined.map(|id| membership.removed_row(*id)));
         let changed = match &change.kind {
             Some(Change::Add(member) | Change::Update(member)) => membership.get(MemberId(member.id)),
             Some(Change::Promote(id)) => membership.get(MemberId(*id)),
             Some(Change::Remove(_) | Change::Mixed(_)) | None => None,
         };
-        if membership.mixed != self.membership.load().mixed {
+        if membership.mixed != before.mixed {
             rows.push(version_row(MIXED, membership.mixed()));
         }
-        if membership.size != self.membership.load().size {
+        if membership.size != before.size {
             rows.push(size_row(membership.size));
         }
         rows.extend(changed.map(|member| row(MemberId(member.id), Some(member))));
@@ -407,82 +430,4 @@ impl Members {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::storage::{MemoryStore, StoreBatch};
-
-    fn member(id: u64, url: &str, is_learner: bool) -> Member {
-        Member { id, peer_ur_ls: vec![url.to_owned()], is_learner, ..Member::default() }
-    }
-
-    fn change(kind: Change) -> MemberChange {
-        MemberChange { kind: Some(kind), max_learners: Some(1) }
-    }
-
-    #[test]
-    fn only_adding_to_an_empty_membership_enables_mixed_mode() {
-        let add = change(Change::Add(member(2, "http://b:1", false)));
-        let mut joining_etcd = Membership::default();
-        assert_eq!((joining_etcd.apply(&add), joining_etcd.mixed()), (Ok(()), Some(FIRST_ETCD_VERSION)));
-        let mut bootstrapped = Membership::new(vec![member(1, "http://a:1", false)]);
-        assert_eq!((bootstrapped.apply(&add), bootstrapped.mixed()), (Ok(()), None));
-    }
-
-    #[test]
-    fn changes_follow_the_rules_of_etcd() {
-        let mut members =
-            Membership::new(vec![member(1, "http://a:1", false), member(2, "http://b:1", false)]);
-        let mut apply = |kind| members.apply(&change(kind));
-        assert_eq!(apply(Change::Add(member(1, "http://c:1", false))), Err(Rejection::MemberExists));
-        assert_eq!(apply(Change::Add(member(3, "http://a:1", false))), Err(Rejection::PeerUrlsExist));
-        assert_eq!(apply(Change::Add(member(3, "http://c:1", true))), Ok(()));
-        assert_eq!(apply(Change::Add(member(4, "http://c:1", true))), Err(Rejection::PeerUrlsExist));
-        assert_eq!(apply(Change::Add(member(4, "http://e:1", true))), Err(Rejection::TooManyLearners));
-        assert_eq!(apply(Change::Promote(2)), Err(Rejection::MemberNotLearner));
-        assert_eq!(apply(Change::Promote(9)), Err(Rejection::MemberNotFound));
-        assert_eq!(apply(Change::Promote(3)), Ok(()));
-        assert_eq!(apply(Change::Update(member(3, "http://b:1", false))), Err(Rejection::PeerUrlsExist));
-        assert_eq!(apply(Change::Update(member(3, "http://d:1", false))), Ok(()));
-        assert_eq!(apply(Change::Remove(2)), Ok(()));
-        assert_eq!(apply(Change::Remove(2)), Err(Rejection::MemberNotFound));
-        assert_eq!(apply(Change::Add(member(2, "http://b:1", false))), Err(Rejection::MemberNotFound));
-        assert_eq!(members.voters(), [1, 3]);
-        assert_eq!(members.learners(), [0_u64; 0]);
-        assert!(members.is_removed(MemberId(2)));
-        let mut apply = |kind| members.apply(&change(kind));
-        assert_eq!(apply(Change::Add(member(5, "http://f:1", true))), Ok(()));
-        assert_eq!(apply(Change::Remove(1)), Ok(()));
-        assert_eq!(apply(Change::Remove(3)), Err(Rejection::LastVoter));
-        assert_eq!(apply(Change::Remove(5)), Ok(()));
-        assert_eq!(members.voters(), [3]);
-    }
-
-    /// Regression test: after a member with ID 0 was added, no member could start, because raft rejects such a voter.
-    #[test]
-    fn no_member_has_the_id_0() {
-        let initial = Membership::new(vec![member(1, "http://a:1", false)]);
-        for is_learner in [false, true] {
-            let mut members = initial.clone();
-            let added = members.apply(&change(Change::Add(member(0, "http://b:1", is_learner))));
-            assert_eq!((added, members), (Err(Rejection::MemberNotFound), initial.clone()));
-        }
-        // A row for ID 0, as an earlier release could write it, must be ignored when loading.
-        let store = MemoryStore::new();
-        let tables = [initial.rows(), vec![row(MemberId(0), Some(&member(0, "http://b:1", false)))]].concat();
-        store.write(&StoreBatch { tables, ..StoreBatch::default() }).expect("written");
-        assert_eq!(Membership::of_store(&store).expect("read"), initial);
-    }
-
-    #[test]
-    fn the_membership_is_recovered_from_the_store() {
-        let initial = Membership::new(vec![member(1, "http://a:1", false), member(2, "http://b:1", false)]);
-        let (store, members) = (MemoryStore::new(), Members::new(initial.clone()));
-        let write = |tables| store.write(&StoreBatch { tables, ..StoreBatch::default() }).expect("written");
-        write(initial.rows());
-        members.apply(&change(Change::Add(member(3, "http://c:1", true)))).expect("allowed");
-        members.apply(&change(Change::Remove(2))).expect("allowed");
-        members.set_downgrade(Some("3.6.0".to_owned()));
-        write(members.take_rows());
-        assert_eq!(Membership::of_store(&store).expect("read"), *members.now());
-    }
-}
+mod tests;

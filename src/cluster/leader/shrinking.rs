@@ -48,7 +48,7 @@ impl Leader {
     async fn remove_excess_members(&self, min_index: LogIndex) -> Result<(), Status> {
         while self.has_excess_members() {
             // A new leader may not have applied the latest desired cluster size yet, so pass a read barrier first.
-            self.confirm_leadership(self.leader_term()?).await?;
+            self.catch_up().await?;
             let members = self.members.now();
             let size = members.wanted_size();
             match size::next_step(&members.list(), size, self.own, |id| self.is_in_sync(id, min_index)) {

@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
@@ -13,7 +14,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::batch::CheckedBatch;
 use super::{
-    CLUSTER, FROM, INCARNATION, LOST_DATA, MAX_CALL_BYTES, Peers, REFUSED_BY_LEARNER, REMOVED,
+    CLUSTER, FROM, INCARNATION, JoinPolicy, LOST_DATA, MAX_CALL_BYTES, Peers, REFUSED_BY_LEARNER, REMOVED,
     SENDER_RELEASE, TO,
 };
 use crate::base::ids::{LeaseId, MemberId};
@@ -55,6 +56,7 @@ pub struct PeerService {
     pub members: Members,
     pub importer: Importer,
     pub leader: Leader,
+    pub join_policy: Arc<JoinPolicy>,
 }
 
 /// A peer's member ID and its incarnation, the random number that identifies its data directory.
@@ -91,13 +93,15 @@ impl PeerService {
         if self.members.now().contains(id) { Ok(()) } else { Err(Status::unavailable(NOT_A_MEMBER)) }
     }
 
-    /// Checks that a change from a caller without a member ID is a step of `--rejoin`: either removing a member that is
-    /// not running, or adding a learner.
-    fn check_rejoin(&self, change: &MemberChange) -> Result<(), Status> {
+    /// Checks that a change from a caller without a member ID is a step of a join or rejoin: either removing a member
+    /// that is not running, or adding a learner that the join policy admits.
+    async fn check_rejoin(&self, change: &MemberChange) -> Result<(), Status> {
         let connections = &self.consensus.progress().connections;
         let is_running = |id| id == self.peers.0.member || connections.since(id).is_some();
         match &change.kind {
-            Some(Change::Add(member)) if member.is_learner => Ok(()),
+            Some(Change::Add(member)) if member.is_learner => {
+                self.join_policy.check(&member.peer_ur_ls, &self.leader).await
+            }
             Some(Change::Remove(id)) if !is_running(MemberId(*id)) => Ok(()),
             Some(Change::Remove(id)) => Err(Status::permission_denied(format!(
                 "member {id:x} is running, so --rejoin cannot replace it: stop it, or correct the peer URLs"
@@ -325,11 +329,13 @@ impl Peer for PeerService {
         );
         if from == 0 {
             self.caller(request.metadata()).await?;
-            self.check_rejoin(request.get_ref())?;
+            self.check_rejoin(request.get_ref()).await?;
         } else {
             self.check_member(request.metadata()).await?;
         }
-        let members = self.leader.change_members(request.into_inner()).await?;
+        let change = request.into_inner();
+        let rejoins = from == 0 && matches!(change.kind, Some(Change::Remove(_)));
+        let members = self.leader.change_members(MemberChange { rejoins, ..change }).await?;
         Ok(Response::new(pb::ChangeMembersReply { members }))
     }
 

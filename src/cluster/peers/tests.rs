@@ -88,6 +88,7 @@ impl Rig {
             members: Members::new(members),
             importer: Importer::new(|| Ok(Arc::new(MemoryStore::new()) as Arc<dyn Store>)),
             leader,
+            join_policy: super::JoinPolicy::without_auth(no_tls()).into(),
         };
         Self { service, outbound, _consensus: (consensus, parts), _dir: dir }
     }

@@ -323,7 +323,11 @@ mod tests {
         let settings = EtcdSettings { max_learners: Some(max_learners), ..EtcdSettings::default() };
         let mut applier = Applier::new(state, LogPosition::default()).with_etcd(settings);
         for id in [1, 2] {
-            let change = MemberChange { kind: Some(MemberKind::Add(member(id, true))), max_learners: None };
+            let change = MemberChange {
+                kind: Some(MemberKind::Add(member(id, true))),
+                max_learners: None,
+                rejoins: false,
+            };
             let entry = command::etcd::encode_entry(Kind::MemberChange(change).into(), id)
                 .expect("etcd has this command");
             let position = LogPosition { index: LogIndex(id), term: Term(1) };

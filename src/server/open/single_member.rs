@@ -75,7 +75,9 @@ impl OpenedLog {
 
         let mut members = Membership::clone(&members.now());
         let kind = Some(Change::Update(Member { id: local.0, peer_ur_ls: urls, ..Member::default() }));
-        members.apply(&MemberChange { kind, max_learners: None }).map_err(|why| failed(why.to_string()))?;
+        members
+            .apply(&MemberChange { kind, max_learners: None, rejoins: false })
+            .map_err(|why| failed(why.to_string()))?;
         let applied = applier.position();
         if applier.revision() < start_revision {
             let mut tables = [meta_rows(start_revision, Some(start_revision), None), members.rows()].concat();

@@ -11,7 +11,7 @@ use crate::api::front::http::{HttpAccess, HttpEndpoints};
 use crate::api::front::peer_http::PeerEndpoints;
 use crate::api::rpc;
 use crate::cluster::leader::Leader;
-use crate::cluster::peers::PeerService;
+use crate::cluster::peers::{JoinPolicy, PeerService};
 use crate::cluster::start::Reporter;
 use crate::config::Config;
 use crate::pipeline::consensus::Handle;
@@ -50,6 +50,7 @@ impl Stages {
             members: self.tables.members.clone(),
             importer: self.importer.clone(),
             leader: self.leader(config, (&handles.consensus, &handles.metrics)),
+            join_policy: self.join_policy(config),
         };
         let services = self.services(config, &handles);
         Dispatcher {
@@ -77,6 +78,11 @@ impl Stages {
             leaderless: signals.leaderless,
             serving_state: signals.serving_state,
         }
+    }
+
+    fn join_policy(&self, config: &Config) -> Arc<JoinPolicy> {
+        let (auth, tls) = (self.tables.auth.clone(), self.server_tls.clone());
+        Arc::new(JoinPolicy::new(config, auth, tls.peers, tls.clients))
     }
 
     pub(super) fn reporter(&self, config: &Config, consensus: &Handle) -> Reporter {

@@ -60,6 +60,24 @@ pub(crate) fn is_member_wanted(member: &Member, size: Option<u32>) -> bool {
     member.is_standby() || is_wanted(&member.name, size)
 }
 
+/// Checks whether `url` is the peer URL of a wanted member. That is only known if host names start with the member
+/// name, as in a StatefulSet: with `db-0` at `http://db-0.svc:2380`, member 3 is expected at `http://db-3.svc:2380`.
+pub(crate) fn is_expected_url(url: &str, members: &[Member], size: Option<u32>) -> bool {
+    /// Splits a URL into its scheme, the first label of its host, and the rest.
+    fn split(url: &str) -> Option<(&str, &str, &str)> {
+        let (scheme, address) = url.split_once("://")?;
+        let (label, rest) = address.split_at(address.find(['.', ':'])?);
+        Some((scheme, label, rest))
+    }
+    let Some((scheme, name, rest)) = split(url) else { return false };
+    let Some((number, _)) = ordinal(name).zip(size).filter(|_| is_wanted(name, size)) else { return false };
+    members.iter().filter(|member| !member.is_standby()).any(|member| {
+        let prefix = member.name.trim_end_matches(|letter: char| letter.is_ascii_digit());
+        let is_pattern = |url: &String| split(url) == Some((scheme, member.name.as_str(), rest));
+        name == format!("{prefix}{number}") && member.peer_ur_ls.iter().any(is_pattern)
+    })
+}
+
 /// Builds the membership change that stores a cluster size, or clears it for `None`.
 pub(crate) fn resize_change(size: Option<u32>) -> MemberChange {
     let name = format!("{SIZE_PREFIX}{}", size.unwrap_or(0));
@@ -152,6 +170,21 @@ mod tests {
         }
         for name in ["db-3", "db0-10", "3", "é03"] {
             assert!(!is_wanted(name, Some(3)) && is_wanted(name, None), "{name}");
+        }
+    }
+
+    #[test]
+    fn only_the_hosts_of_wanted_members_are_expected() {
+        let at = |url: &str| [Member { peer_ur_ls: vec![url.to_owned()], ..voters(&["db-0"]).remove(0) }];
+        let members = at("http://db-0.svc:2380");
+        assert!(is_expected_url("http://db-2.svc:2380", &members, Some(3)));
+        assert!(is_expected_url("http://db-2:2380", &at("http://db-0:2380"), Some(3)));
+        assert!(!is_expected_url("http://db-2.svc:2380", &members, None));
+        assert!(!is_expected_url("http://db-2.svc:2380", &at("http://10.0.0.1:2380"), Some(3)));
+        for address in
+            ["db-3.svc:2380", "db-02.svc:2380", "x-2.svc:2380", "db-2.svc.x:2380", "db-2.svc:1", ""]
+        {
+            assert!(!is_expected_url(&format!("http://{address}"), &members, Some(3)), "{address}");
         }
     }
 

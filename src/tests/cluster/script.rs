@@ -133,7 +133,7 @@ impl Script {
     }
 
     pub fn remove(&mut self, leader: u64, id: u64) -> ProposalCall {
-        let change = MemberChange { kind: Some(Change::Remove(id)), max_learners: None };
+        let change = MemberChange { kind: Some(Change::Remove(id)), max_learners: None, rejoins: false };
         self.process(leader).propose_change(change)
     }
 

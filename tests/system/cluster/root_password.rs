@@ -1,6 +1,9 @@
 //! Tests `--initial-root-password-file`: authentication is enabled before the first client is served, and the file is
 //! used only once.
 
+mod joining;
+mod restored;
+
 use std::fs;
 use std::process::Command;
 use std::sync::Arc;

@@ -197,7 +197,7 @@ fn member_change(data: Bytes) -> Result<MemberChange, String> {
         },
         _ => return Err(format!("it has a membership change of unknown type {kind}")),
     };
-    Ok(MemberChange { kind: Some(kind), max_learners: Some(MAX_LEARNERS) })
+    Ok(MemberChange { kind: Some(kind), max_learners: Some(MAX_LEARNERS), rejoins: false })
 }
 
 fn decode_member(json: &[u8]) -> Result<EtcdMember, String> {

@@ -55,7 +55,9 @@ fn a_nested_put_gets_an_outer_transaction() {
 #[test]
 fn commands_round_trip_through_etcd_format() {
     let auth = |kind| Kind::Auth(AuthChange { kind: Some(kind) });
-    let change = |kind| Kind::MemberChange(MemberChange { kind: Some(kind), max_learners: Some(1) }).into();
+    let change = |kind| {
+        Kind::MemberChange(MemberChange { kind: Some(kind), max_learners: Some(1), rejoins: false }).into()
+    };
     let member =
         |is_learner| Member { id: u64::MAX, peer_ur_ls: vec!["u".into()], is_learner, ..Member::default() };
     let requester = Some(Box::new(Requester { user: "ann".into(), auth_revision: 7 }));

@@ -27,7 +27,7 @@ impl Simulation {
         for _ in 0..self.random.random_range(1..3) {
             let Some(kind) = self.random_change(index) else { continue };
             let max_learners = Some(self.random.random_range(1..3));
-            let change = MemberChange { kind: Some(kind), max_learners };
+            let change = MemberChange { kind: Some(kind), max_learners, rejoins: false };
             self.send_request(index, 0, |process| PendingCall::Change {
                 call: process.propose_change(change),
             });
@@ -52,7 +52,8 @@ impl Simulation {
         match others[..] {
             [] => self.read(index),
             [other] if self.random.random_ratio(1, 15) => {
-                let change = MemberChange { kind: Some(Change::Remove(other)), max_learners: None };
+                let change =
+                    MemberChange { kind: Some(Change::Remove(other)), max_learners: None, rejoins: false };
                 self.send_request(index, 0, |process| PendingCall::Change {
                     call: process.propose_change(change),
                 });
