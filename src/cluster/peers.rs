@@ -26,6 +26,7 @@ mod queue;
 mod releases;
 mod removal;
 mod requests;
+mod restored;
 mod service;
 mod snapshot_fetch;
 mod snapshot_transfer;
@@ -33,8 +34,8 @@ mod status;
 mod unknown_peers;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -132,6 +133,8 @@ struct Shared {
     /// This member's peer URLs, as far as it knows them. Every handshake includes them.
     local_urls: Mutex<Vec<String>>,
     incarnation: Incarnation,
+    /// The checksum of the data that this member was restored with, if it has recorded one.
+    restored_checksum: OnceLock<u64>,
     known: Arc<KnownMembers>,
     /// Becomes true when a peer knows this member under a different incarnation (the random ID of a data directory),
     /// which means that its data directory was wiped.
@@ -173,6 +176,7 @@ impl Peers {
             removed_in_log,
             local_urls: Mutex::default(),
             incarnation: data_dir.incarnation(),
+            restored_checksum: OnceLock::new(),
             known: data_dir.known().clone(),
             lost_data: watch::channel(false).0,
             offered_snapshots: Mutex::default(),
@@ -275,6 +279,7 @@ impl Peers {
             birth: self.0.incarnation.0,
             urls: self.0.local_urls.lock().clone(),
             release: RELEASE,
+            restored_checksum: self.0.restored_checksum.get().copied(),
         }
     }
 }

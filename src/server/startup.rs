@@ -9,6 +9,7 @@ mod ignored_list;
 mod membership;
 mod monitor;
 mod probes;
+mod restored;
 mod standby;
 mod state_file;
 
@@ -143,6 +144,7 @@ impl Startup {
         ignored_list::warn_if_contradicted(config, &wal, &store);
         self.decider.mark_running(stored_view(wal.data_dir.identity(), wal.data_dir.known()));
         self.decider.persisted.member.record_last_write(directory::last_write(&wal, &store, written_at));
+        self.record_restored_checksum(&wal, &store).await?;
         if self.status.is_auto() {
             self.create_vote_file(&wal.data_dir).await;
         }

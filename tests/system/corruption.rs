@@ -2,6 +2,7 @@
 //! a snapshot with a different value. The members use peer TLS. `cluster/no_false_alarm.rs` tests clusters without
 //! corruption.
 
+mod different_snapshots;
 mod standby;
 mod tables;
 mod with_etcd;
@@ -69,11 +70,28 @@ impl DivergentSnapshots {
 
     /// Restores a cluster without starting it. `members` lists each member's binary and snapshot name. For an etcd
     /// member, `etcdutl` must be in the same directory as the etcd binary.
+    ///
+    /// Decklog members with different snapshots would refuse each other. They are given the same record of their
+    /// restore, as if the data had been corrupted after it.
     fn restore(&self, members: &[(&Path, &str)], flags: &[&str]) -> Vec<Launch> {
+        let launches = self.restore_unchanged(members, flags);
+        for launch in launches.iter().filter(|launch| launch.program == decklog_program()) {
+            let path = launch.data_dir().join("member/auto.json");
+            let text = std::fs::read(&path).expect("the restore has written the file");
+            let mut state: serde_json::Value = serde_json::from_slice(&text).expect("the file is JSON");
+            state.as_object_mut().expect("it is an object").remove("checksum");
+            state["own"]["restored_checksum"] = 1.into();
+            std::fs::write(path, state.to_string()).expect("the file is written");
+        }
+        launches
+    }
+
+    /// Restores a cluster as an operator would, without starting it.
+    fn restore_unchanged(&self, members: &[(&Path, &str)], flags: &[&str]) -> Vec<Launch> {
         let mut launches: Vec<_> = members.iter().map(|(binary, _)| Launch::new(binary, flags)).collect();
         let url = |launch: &Launch| format!("https://127.0.0.1:{}", launch.peer_port);
         let all: Vec<_> = (0..).zip(&launches).map(|(index, one)| format!("m{index}={}", url(one))).collect();
-        for (index, (launch, (binary, value))) in launches.iter_mut().zip(members).enumerate() {
+        for (index, (launch, (_, value))) in launches.iter_mut().zip(members).enumerate() {
             launch.more_flags.extend([
                 format!("--name=m{index}"),
                 format!("--initial-cluster={}", all.join(",")),
@@ -84,14 +102,17 @@ impl DivergentSnapshots {
                 format!("--peer-trusted-ca-file={}", self.authority.file("ca.crt")),
                 "--peer-client-cert-auth=true".to_owned(),
             ]);
-            let args = launch.args();
-            let shared =
-                RESTORE_FLAGS.iter().filter_map(|flag| args.iter().rfind(|arg| arg.starts_with(flag)));
-            let is_etcd = *binary != decklog_program();
-            let tool = if is_etcd { binary.with_file_name("etcdutl") } else { binary.to_path_buf() };
-            run(Command::new(tool).args(["snapshot", "restore"]).arg(self.file(value)).args(shared));
+            self.restore_member(launch, value);
         }
         launches
+    }
+
+    fn restore_member(&self, launch: &Launch, value: &str) {
+        let (args, binary) = (launch.args(), &launch.program);
+        let shared = RESTORE_FLAGS.iter().filter_map(|flag| args.iter().rfind(|arg| arg.starts_with(flag)));
+        let tool =
+            if binary == decklog_program() { binary.clone() } else { binary.with_file_name("etcdutl") };
+        run(Command::new(tool).args(["snapshot", "restore"]).arg(self.file(value)).args(shared));
     }
 
     /// Restores three Decklog members, the last of them from the snapshot with the wrong value.

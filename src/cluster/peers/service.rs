@@ -114,6 +114,8 @@ impl PeerService {
     /// release, and has neither been removed nor lost its data.
     pub(super) async fn identify(&self, hello: &pb::Hello) -> Result<PeerIdentity, Status> {
         let caller = self.check_recipient(hello)?;
+        // Check this before the caller's incarnation is recorded, so that it can be restored again and then accepted.
+        self.peers.check_restored_checksum(hello)?;
         self.peers.check_release(caller.id, hello.release)?;
         self.admit(caller).await?;
         Ok(caller)
@@ -264,6 +266,7 @@ fn parse_hello(metadata: &MetadataMap) -> Result<pb::Hello, Status> {
         birth: incarnation?,
         urls: Vec::new(),
         release,
+        restored_checksum: None,
     })
 }
 

@@ -333,6 +333,7 @@ fn hello(cluster: ClusterId, from: MemberId, to: MemberId) -> pb::Hello {
         birth: 7,
         urls: vec![NOWHERE.to_owned()],
         release: RELEASE,
+        restored_checksum: None,
     }
 }
 

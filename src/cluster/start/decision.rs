@@ -357,6 +357,7 @@ impl Decider {
                 .written_at
                 .or(record.fenced_by.as_ref().and_then(|conflict| conflict.local_written_at)),
             written_before: record.last_write.map(|write| write.time),
+            restored_checksum: record.restored_checksum,
             ..view
         }
     }

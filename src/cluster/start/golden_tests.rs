@@ -20,7 +20,7 @@ const CONFLICT: &str = r#"{"tag":1,"members":[$MEMBER],"is_chosen":true,"own_wri
 const VIEW: &str = r#"{"cluster":1,"own":2,"members":[$MEMBER],"removed":[3],"begun":[4],"leader":{"Confirmed":5},
     "size":6,"takes_learner":true,"last_entry":[7,8],"founded":$PLAN,"lineage":$LINEAGE,"incarnation":9,
     "met":[[10,11]],"votes":[[12,13]],"is_alone":true,"revision":14,"keys":15,"written_at":16,"written_before":17,
-    "resumed":[18],"bytes":19,"code_salt":20}"#;
+    "resumed":[18],"bytes":19,"code_salt":20,"restored_checksum":21}"#;
 const REPORT: &str = r#"{"name":"n","urls":["u"],"service":"s","holds":"Removed","process":1,"clock":2,"token":"t",
     "stored":$VIEW,"standing":"WithoutData","initial_cluster":[$MEMBER],"moved_to":["v"],"may_force":true,
     "is_misplaced":true,"has_standby_flag":true}"#;
@@ -97,6 +97,7 @@ fn view() -> ClusterView {
         resume_codes: [18].into(),
         data_bytes: 19,
         code_salt: 20,
+        restored_checksum: Some(21),
     }
 }
 
@@ -140,6 +141,7 @@ fn persisted_state() {
         }),
         requested_removal: true,
         peers_before_force: Some([18].into()),
+        restored_checksum: Some(19),
     };
     let state = PersistedState {
         chosen_id: 1,
@@ -156,7 +158,7 @@ fn persisted_state() {
             "resumed":[8],"quiet_backup":{"segments":9,"since":10,"process":11,"has_other_writer":true},
             "offer":{"entry":[12,13],"since":14,"withdrawals":15},"spent_code":"c","was_refused":true,
             "unfinished":"Force","damage":{"part":"Log","cause":"d","may_have_passed":true,"needed_entry":16},
-            "has_resigned":true,"peers_before_force":[18]},
+            "has_resigned":true,"peers_before_force":[18],"restored_checksum":19},
         "repairs":[17]}"#;
     assert_round_trip(&state, &expand(expected));
 }

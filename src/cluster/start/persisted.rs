@@ -79,6 +79,9 @@ pub(crate) struct MemberRecord {
     /// the IDs of the peers that had run when it acted, and no ID after a refusal.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peers_before_force: Option<BTreeSet<u64>>,
+    /// The checksum of the data that this member was restored with, taken at its first startup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restored_checksum: Option<u64>,
 }
 
 /// Describes a part of a member's data that is damaged, unreadable or outdated.

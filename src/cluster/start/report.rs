@@ -152,6 +152,9 @@ pub(crate) struct ClusterView {
     pub data_bytes: u64,
     /// If not 0, this number is mixed into the member's `--continue-alone` code, which invalidates codes shown earlier.
     pub code_salt: u64,
+    /// The checksum of the data that the reporting member was restored with, if it has recorded one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restored_checksum: Option<u64>,
 }
 
 /// What a member knows about its leader, ordered from the least to the most trustworthy view.
@@ -226,6 +229,7 @@ impl MemberReport {
             view.bootstrap_plan = stored.bootstrap_plan;
             view.resume_codes = stored.resume_codes;
             view.written_before = stored.written_before;
+            view.restored_checksum = stored.restored_checksum;
             match self.unopened_reason {
                 UnopenedReason::Fenced(_) => self.stored_view = Some(view),
                 _ => {

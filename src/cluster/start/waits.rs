@@ -48,6 +48,12 @@ pub(crate) enum Wait {
     )]
     Electing,
     #[error(
+        "this member and {0} were restored from different snapshots, so they cannot form a cluster. Compare the \
+        files with decklog utl snapshot status. Stop each member that has the wrong one, move its data aside, and \
+        restore it again"
+    )]
+    OtherSnapshot(String),
+    #[error(
         "this member is waiting for a snapshot from the leader. If this persists, check the leader's log"
     )]
     FirstSnapshot,

@@ -17,8 +17,12 @@ const ELECTION_CHECKS: u64 = 3;
 impl Startup {
     /// With `--initial-cluster-state=auto`, tells the peer transport which members to accept although the local
     /// membership lacks them. The transport then leaves it to the startup decision to evaluate unknown senders and
-    /// reports of a removal. Must be called before the first peer connection is served.
+    /// reports of a removal. In every mode, tells it which data this member was restored with. Must be called before the
+    /// first peer connection is served.
     pub(in crate::server) fn update_trusted_peers(&self, peers: &Peers) {
+        if let Some(checksum) = self.decider.persisted.member.restored_checksum {
+            peers.require_restored_checksum(checksum);
+        }
         if self.status.is_auto() {
             peers.trust_only(self.decider.volatile.trusted.clone());
         }

@@ -7,6 +7,7 @@ use super::verdict::{Change, Verdict};
 use super::{NextStep, damage, placement, split_brain, survivor, without_auto};
 use crate::cluster::start::inputs::DataState;
 use crate::cluster::start::report::{ClusterView, ListedMember, ReportedMember, UnopenedReason};
+use crate::cluster::start::waits::Wait;
 
 type Rule = fn(&MemberFacts<'_>) -> Verdict;
 
@@ -15,6 +16,7 @@ type Rule = fn(&MemberFacts<'_>) -> Verdict;
 const RULES: &[Rule] = &[
     choose_urls_to_poll,
     split_brain::report,
+    explain_other_snapshot,
     without_auto::keep_serving,
     learn_from_peers,
     survivor::recover_without_wal,
@@ -80,6 +82,17 @@ fn choose_urls_to_poll(facts: &MemberFacts<'_>) -> Verdict {
     let urls = facts.volatile.callers.iter().filter(is_pending).chain(conflict_urls);
     let urls = urls.chain(members.into_iter().flat_map(|member| &member.urls));
     Verdict::pass().with([Change::Callers(urls.cloned().collect())])
+}
+
+/// Explains why a member has no leader if a peer was restored with different data. The two refuse each other's
+/// connections.
+fn explain_other_snapshot(facts: &MemberFacts<'_>) -> Verdict {
+    let is_leaderless = facts.is_running() && !facts.view.is_confirmed();
+    let Some(local) = facts.view.restored_checksum.filter(|_| is_leaderless) else { return Verdict::pass() };
+    let differs =
+        |peer: &&ReportedMember<'_>| peer.view.restored_checksum.is_some_and(|other| other != local);
+    let other = facts.peers.iter().find(differs);
+    other.map_or_else(Verdict::pass, |peer| Wait::OtherSnapshot(peer.report.name.clone()).into())
 }
 
 fn learn_from_peers(facts: &MemberFacts<'_>) -> Verdict {
