@@ -274,7 +274,9 @@ async fn backups_are_verified_and_restored() {
         release.unpack("backup", &dir.join("backup"));
         fs::write(dir.join("key"), BASE64_STANDARD.encode([0; 32])).expect("written");
         let member = format!("--name=one --initial-cluster=one={peer} --initial-advertise-peer-urls={peer}");
-        for words in ["backup verify backup", &format!("restore --from=backup --data-dir=data {member}")] {
+        for words in
+            ["backup verify backup --timeline=1", &format!("restore --from=backup --data-dir=data {member}")]
+        {
             let mut command = Command::new(decklog_program());
             output(command.current_dir(dir).env("ETCD_BACKUP_KEY_FILE", "key").args(words.split(' ')));
         }
