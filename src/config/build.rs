@@ -49,6 +49,9 @@ pub fn build(
         ignored_list = member::IgnoredList::of(&values);
         values.drop_bootstrap_flags();
     }
+    if !is_initialised(&data_dir) {
+        values.check_new_data_dir(&data_dir)?;
+    }
     values.check_flag_effects()?;
     if name == "default" {
         values

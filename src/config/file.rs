@@ -9,7 +9,7 @@ use super::flags::{self, Kind};
 use super::number::{self, NumberError};
 use super::setting::Setting;
 use super::values::Values;
-use super::{Error, duration, hint};
+use super::{Error, duration, hint, tls};
 
 /// The file's nested blocks, each with the prefix that turns its keys into flag names.
 const BLOCKS: [(&str, &str); 3] =
@@ -28,7 +28,8 @@ const MIN_PLAUSIBLE_DURATION: Duration = Duration::from_millis(1);
 const DISCOVERY_BLOCK: &str = "discovery-config";
 
 /// # Errors
-/// When the file cannot be read or parsed, or has an unknown key, an invalid value or conflicting keys.
+/// When the file cannot be read or parsed, or has an unknown key, an invalid value or conflicting keys,
+/// or lacks an access restriction that is set outside it.
 pub fn read(path: &str, mut others_given: Values) -> Result<Values, Error> {
     let text = decode(std::fs::read(path).map_err(Error::Unreadable)?)?;
     let entries =
@@ -49,6 +50,7 @@ pub fn read(path: &str, mut others_given: Values) -> Result<Values, Error> {
     let mut values = read.values;
     if entries.is_empty() {
         values.warnings.push(format!("--config-file {path} has no settings, so the defaults are used"));
+        values.default_dir_doubt = Some("it has no settings".to_owned());
     }
     values.take_from(&mut others_given, flags::overrides_file);
     values.warnings.append(&mut others_given.warnings);
@@ -58,6 +60,11 @@ pub fn read(path: &str, mut others_given: Values) -> Result<Values, Error> {
         values.warnings.insert(0, warning);
     }
     values.normalize()?;
+    tls::check_ignored_by_file(&values, &others_given)?;
+    if !values.is_given("data-dir") && others_given.is_given("data-dir") {
+        let setting = others_given.setting("data-dir");
+        values.default_dir_doubt = Some(format!("{setting} is ignored when a file is used"));
+    }
     Ok(values)
 }
 

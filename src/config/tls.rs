@@ -1,6 +1,8 @@
 //! Reads the TLS flags, which select the certificate files and the rules for verifying remote certificates. This module
 //! reads no files.
 
+mod restrictions;
+
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,6 +14,7 @@ use rustls::crypto::aws_lc_rs::ALL_CIPHER_SUITES;
 use super::setting::Setting;
 use super::values::Values;
 use super::{Error, ListenConfig, Url};
+pub(super) use restrictions::check_ignored_by_file;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Go's short names for cipher suites, each with the standard name.
@@ -188,6 +191,8 @@ pub fn for_clients(values: &mut Values, data_dir: &Path, listen: &ListenConfig) 
     let urls = [&*listen.client, &listen.client_http].concat();
     let with_metrics = [&*urls, &listen.metrics].concat();
     let mut tls = build(values, &CLIENT, data_dir, &with_metrics)?;
+    restrictions::check_certificate_rules(values, &CLIENT, &tls, &with_metrics)?;
+    restrictions::check_tls_is_served(values, &CLIENT, &urls)?;
     // The warning skips the metrics URLs, because metrics are often served without TLS on purpose.
     warn_about_plaintext_urls(values, &CLIENT, &tls, &urls);
     if !with_metrics.iter().any(Url::is_secure) {
@@ -214,6 +219,8 @@ pub fn for_peers(values: &mut Values, data_dir: &Path, listen: &ListenConfig) ->
     if values.is_given("discovery-srv") && tls.trusted_ca.is_none() && tls.allowed == AllowedNames::All {
         tls.allowed = AllowedNames::Hosts(vec![values.text("discovery-srv").trim().to_owned()]);
     }
+    restrictions::check_certificate_rules(values, &PEER, &tls, &listen.peer)?;
+    restrictions::check_tls_is_served(values, &PEER, &listen.peer)?;
     warn_about_plaintext_urls(values, &PEER, &tls, &listen.peer);
     Ok(TlsConfig { checks_address: !values.bool("peer-skip-client-san-verification"), ..tls })
 }
@@ -258,9 +265,6 @@ fn build(
             return Err(Error::AllowedTwice { one, other: values.setting(names.allowed_hosts) });
         }
     };
-    if secure.is_some() {
-        warn_about_ineffective_rules(values, names);
-    }
     let outgoing = match names.outgoing {
         Some([certificate, key]) => key_pair(values, certificate, key)?,
         None => None,
@@ -277,28 +281,6 @@ fn build(
         checks_address: false,
         protocol,
     })
-}
-
-/// Warns about client certificate checks that give little protection. Allowed names and revocation lists reject nobody
-/// if the server requests no client certificate. Requiring a certificate rejects few clients if the server trusts all
-/// public CAs.
-fn warn_about_ineffective_rules(values: &mut Values, names: &TlsFlagNames) {
-    let requires_certificates = values.bool(names.client_cert_auth) || values.is_given(names.trusted_ca);
-    if requires_certificates && !values.is_given(names.trusted_ca) {
-        let (auth, ca) = (values.setting(names.client_cert_auth), values.setting(names.trusted_ca));
-        values
-            .warnings
-            .push(format!("without {ca}, {auth} accepts certificates from any CA that this system trusts"));
-    }
-    for rule in [names.allowed_names, names.allowed_hosts, names.revoked] {
-        if !requires_certificates && values.is_given(rule) {
-            let rule = values.setting(rule);
-            values.warnings.push(format!(
-                "{rule} has no effect on incoming connections: without a trusted CA file, no certificate is \
-                 requested"
-            ));
-        }
-    }
 }
 
 /// Warns about a URL without TLS although TLS is configured. That is either a mistake, or part of a switch to or from
@@ -328,9 +310,10 @@ impl TlsConfig {
             // The proxy's `--listen-cipher-suites` corresponds to the server's `--cipher-suites`.
             values.set(name.trim_start_matches("listen-"), (*value).to_owned(), Setting::flag(name))?;
         }
-        let url = Url::parse(&format!("https://{address}")).expect("an address makes a valid URL");
+        let urls = [Url::parse(&format!("https://{address}")).expect("an address makes a valid URL")];
         let tls =
-            build(&mut values, &TlsFlagNames { directory: "fixtures/proxy", ..CLIENT }, data_dir, &[url])?;
+            build(&mut values, &TlsFlagNames { directory: "fixtures/proxy", ..CLIENT }, data_dir, &urls)?;
+        restrictions::check_certificate_rules(&values, &CLIENT, &tls, &urls)?;
         Ok((tls, values.warnings))
     }
 

@@ -1,6 +1,7 @@
 //! Holds the flag values that the user set, as text, each with its origin.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use super::flags::{self, Flag, FlagEffect, Kind, Successor};
@@ -10,7 +11,7 @@ use super::{Error, Url, duration, form, hint, number};
 /// Flags that only a member's first startup reads, as in etcd. The discovery flags are treated the same way.
 const BOOTSTRAP_FLAGS: [&str; 3] = ["initial-cluster", "initial-cluster-state", "initial-cluster-token"];
 /// Flags that accept any text. Unexpanded shell syntax in their value, such as quotes or `$VAR`, therefore causes a
-/// warning and not an error.
+/// warning, and an error only if it would misplace a new member's data.
 const FREE_TEXT: [&str; 6] =
     ["name", "data-dir", "wal-dir", "backup-to", "audit-log", "initial-cluster-token"];
 /// Text flags for which the empty string is a real value. For all other text flags, it means the default.
@@ -24,6 +25,8 @@ const CONFLICTS_WITH_SUCCESSOR: &str = "experimental-warning-unary-request-durat
 pub struct Values {
     given: BTreeMap<&'static str, Given>,
     pub from_file: bool,
+    /// Why the default data directory is probably not the intended one, although the configuration file selects it.
+    pub default_dir_doubt: Option<String>,
     pub warnings: Vec<String>,
 }
 
@@ -217,11 +220,46 @@ impl Values {
         });
     }
 
+    /// Checks that `data_dir`, which holds no member, is where the operator meant the data to be. In a wrong directory,
+    /// a member would serve an empty store, or keep its data outside its volume.
+    ///
+    /// # Errors
+    /// When a configuration file hides the intended directory, or a directory's path has unexpanded shell syntax.
+    pub fn check_new_data_dir(&self, data_dir: &Path) -> Result<(), Error> {
+        if let Some(doubt) = &self.default_dir_doubt {
+            let what = format!(
+                "{doubt}, so a new member would be created in {}; set data-dir in the file",
+                data_dir.display()
+            );
+            return Err(Error::Text { line: None, what });
+        }
+        for flag in ["data-dir", "wal-dir"].into_iter().filter(|flag| self.is_given(flag)) {
+            let path = self.text(flag);
+            let escape = if path.starts_with('/') { "/./" } else { "./" };
+            if form::shell_syntax(path).is_some() && !path.starts_with(escape) {
+                let what = format!("correct the path, or begin it with {escape} if it is meant literally");
+                return Err(self.invalid(flag, what));
+            }
+        }
+        Ok(())
+    }
+
     /// Rejects unsupported flags that are unsafe to ignore, and warns about flags without effect.
     ///
     /// # Errors
     /// `Refused` when a flag that is unsafe to ignore has a non-default value.
     pub fn check_flag_effects(&mut self) -> Result<(), Error> {
+        // With both flags, etcd served v2 keys from its v3 store. A conversion takes them for ordinary v3 keys, so v2
+        // clients would find an empty store.
+        let emulation = "experimental-enable-v2v3";
+        if self.bool("enable-v2") && self.is_given(emulation) {
+            return Err(Error::Refused {
+                setting: self.setting(emulation),
+                value: self.text(emulation).to_owned(),
+                why: "the v2 keys that etcd stored under this prefix are not served; remove the setting, and have v2 \
+                      clients write their keys again",
+            });
+        }
         for (name, Given { value, setting }) in &self.given {
             let Some(flag) = flags::find(name).filter(|flag| !is_default(flag, value)) else {
                 continue;

@@ -60,17 +60,6 @@ async fn mistakes_get_a_helpful_message() {
     assert!(launch.log().lines().any(names_both), "{}", launch.log());
 }
 
-#[test]
-fn a_file_without_settings_gets_a_warning() {
-    let file = tempfile::NamedTempFile::new().expect("a temporary file");
-    for (text, warns) in [("", true), ("# name: a\n", true), ("{}", true), ("name: a\n", false)] {
-        fs::write(&file, text).expect("written");
-        let loaded = decklog::config::load(vec!["--config-file".into(), file.path().into()], &[], &|_| false);
-        let Ok(decklog::config::Invocation::Serve(config)) = loaded else { panic!("{text:?} is refused") };
-        assert_eq!(config.warnings.concat().contains("has no settings"), warns, "{text:?}");
-    }
-}
-
 #[tokio::test]
 async fn one_set_of_flags_serves_all_commands() {
     let launch = Launch::new(decklog_program(), &["--initial-root-password-file=right", "--bcrypt-cost=4"]);

@@ -7,6 +7,7 @@ mod files;
 mod hosts;
 mod ids;
 mod ignored_initial_cluster;
+mod ineffective_settings;
 mod installers;
 mod logs;
 mod memory;

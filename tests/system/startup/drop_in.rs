@@ -61,14 +61,14 @@ async fn kubeadm_flags_start_a_server() {
     }
 }
 
-/// The file has the keys and values of the sample files of etcd 3.3 to 3.7.
+/// The file has the keys and values of the sample files of etcd 3.3 to 3.7, and a data directory.
 #[tokio::test]
 async fn etcd_sample_file_starts_a_server() {
     let mut launch = Launch::new(decklog_program(), &[]);
     let (client, peer) = (launch.client_url(), format!("http://127.0.0.1:{}", launch.peer_port));
     let security = "  ca-file:\n  cert-file:\n  key-file:\n  client-cert-auth: false\n  trusted-ca-file:\n  auto-tls: false\n";
     let text = format!(
-        "name: 'default'\ndata-dir:\nwal-dir:\nsnapshot-count: 10000\nheartbeat-interval: 100\nelection-timeout: 1000\n\
+        "name: 'default'\ndata-dir: data\nwal-dir:\nsnapshot-count: 10000\nheartbeat-interval: 100\nelection-timeout: 1000\n\
          quota-backend-bytes: 0\nlisten-peer-urls: {peer}\nlisten-client-urls: {client}\nmax-snapshots: 5\nmax-wals: 5\n\
          cors:\ninitial-advertise-peer-urls: {peer}\nadvertise-client-urls: {client}\ndiscovery:\n\
          discovery-fallback: 'proxy'\ndiscovery-proxy:\ndiscovery-srv:\ninitial-cluster:\n\

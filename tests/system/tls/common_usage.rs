@@ -118,10 +118,11 @@ fn a_truncated_revocation_list_is_refused() {
     authority.revoke(&[2]);
     let good = openssl(&authority.file(""), "crl -inform DER -in crl.der");
     let flag = format!("--client-crl-file={}", authority.file("crl.pem"));
+    let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
     // The second list is read even if the first one has no final newline.
     for first in [good.as_str(), good.trim_end()] {
         fs::write(authority.file("crl.pem"), format!("{first}{}", &good[..100])).expect("written");
-        let refused = startup_error(&with_tls(decklog_program(), &authority, &[&flag]).0);
+        let refused = startup_error(&with_tls(decklog_program(), &authority, &[&flag, &trust]).0);
         assert!(refused.contains("a PEM block is truncated"), "{refused}");
     }
 }

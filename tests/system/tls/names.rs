@@ -36,13 +36,6 @@ async fn allowed_names_in_a_file_keep_other_clients_out() {
 }
 
 #[tokio::test]
-async fn allowed_names_without_a_ca_get_a_warning() {
-    let (_dir, authority) = authority();
-    let (launch, _) = with_tls(decklog_program(), &authority, &["--client-cert-allowed-cn=client"]);
-    assert!(Server::launch(launch).await.wait_for_log("--client-cert-allowed-cn has no effect").await);
-}
-
-#[tokio::test]
 async fn the_log_shows_protections_and_an_open_peer_port() {
     let (_dir, authority) = authority();
     let [root, child, peer_cas, password] =
