@@ -121,12 +121,10 @@ impl SplitCommandLine {
             |text: String| terminal::print_error(&format!("Error: {text}\nRun '{name} --help' for usage."));
         if let Some(word) = &self.unknown {
             let text = format!("unknown command {word:?} for {name:?}");
-            if self.commands.is_empty() {
-                return Err(fail(text + &self.suggestion(word)));
-            }
-            // For an unknown nested subcommand, cobra prints the help and succeeds, and scripts may depend on that.
-            terminal::print_error(&format!("Warning: {text}"));
-            self.rest.clear();
+            // For an unknown nested subcommand, cobra prints the help and succeeds. A script with `etcdutl snapshot save`
+            // or a mistyped `auth enable` would then report success without having done anything.
+            let suggestion = if self.commands.is_empty() { self.suggestion(word) } else { String::new() };
+            return Err(fail(text + &suggestion));
         }
         let parsed = self.matches().and_then(|matches| Ok((T::from_arg_matches(&matches)?, matches)));
         parsed.map_err(|error| match error.kind() {

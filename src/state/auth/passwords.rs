@@ -96,9 +96,16 @@ impl Passwords {
         })
     }
 
+    /// Checks a password against its hash. An empty password is never correct: a user gets one by mistake, from an unset
+    /// variable or in place of the option `no_password`, and anyone could then log in as that user.
+    ///
     /// # Errors
     /// `QueueFull`.
     pub async fn is_correct(&self, password: String, hashed: Vec<u8>) -> Result<bool, PasswordError> {
+        // bcrypt ends a password with a NUL byte and repeats it, so a run of NUL bytes equals the empty password.
+        if password.is_empty() || password.starts_with('\0') {
+            return Ok(false);
+        }
         let check = move || {
             let hashed = std::str::from_utf8(&hashed).ok()?;
             bcrypt::verify(password, hashed).ok()

@@ -143,14 +143,11 @@ impl UserVerb {
                     _ if no_password => (word.as_str(), String::new()),
                     (Some(password), _) => (word.as_str(), password),
                     (None, Some(("", _))) => return Err(Exit::usage("empty user name is not allowed")),
-                    (None, Some((name, password))) => {
-                        if password.is_empty() {
-                            terminal::print_error(
-                                "Warning: the password is empty; for a certificate-only user, use --no-password",
-                            );
-                        }
-                        (name, password.to_owned())
+                    (None, Some((_, ""))) => {
+                        return Err(Exit::usage("empty password")
+                            .with_cause("for a user that has only a certificate, use --no-password"));
                     }
+                    (None, Some((name, password))) => (name, password.to_owned()),
                     (None, None) => {
                         (word.as_str(), if interactive { ask_twice(&word)? } else { read_password()? })
                     }
@@ -232,17 +229,15 @@ async fn get(name: String, detail: bool, context: &Context) -> CtlResult {
     Ok(())
 }
 
-/// Reads a password from standard input. As in etcdctl, only the first word of the first line is used.
+/// Reads a password from the first line of standard input, without surrounding whitespace. etcdctl keeps only the first
+/// word, which turns a passphrase into a password that is easy to guess.
 fn read_password() -> CtlResult<String> {
-    let line = terminal::read_line().exit_with(FAILED)?;
-    let mut words = line.split_whitespace();
-    let missing =
-        || Exit::usage("empty password").with_cause("the first line of standard input has no password");
-    let password = words.next().ok_or_else(missing)?.to_owned();
-    if words.next().is_some() {
-        terminal::print_error("Warning: only the first word of the input is used as the password");
+    match terminal::read_line().exit_with(FAILED)?.trim() {
+        "" => {
+            Err(Exit::usage("empty password").with_cause("the first line of standard input has no password"))
+        }
+        password => Ok(password.to_owned()),
     }
-    Ok(password)
 }
 
 fn ask_twice(name: &str) -> CtlResult<String> {

@@ -91,9 +91,12 @@ async fn password_files_set_the_visible_password() {
         let output = typed(&format!("{words} --interactive=false"), input);
         assert!(output.code == Some(128) && output.stderr_text().contains("empty password"), "{output:?}");
     }
-    assert!(typed("user add eve:", "").stderr_text().contains("the password is empty"));
+    assert_eq!(typed("user add eve:", "").code, Some(128));
+    assert_eq!(typed("user add bob --interactive=false", "correct horse battery\n").code, Some(0));
     assert_eq!(typed("auth enable", "").code, Some(0));
     assert_eq!(typed("--user=ann:blue user get ann", "").code, Some(0));
+    assert_eq!(typed("--user=bob user get bob", "correct horse battery\n").code, Some(0));
+    assert_ne!(typed("--user=bob:correct user get bob", "").code, Some(0));
     assert_eq!(typed("--user=root:secret get key", "").code, Some(0));
     assert_eq!(typed("--user=root get key", "\u{feff}secret\r\n").code, Some(0));
 }
