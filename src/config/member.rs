@@ -15,6 +15,8 @@ const STATES: &[&str] = &["new", "existing", "auto"];
 pub(crate) struct IgnoredList {
     pub setting: Setting,
     pub text: String,
+    /// The peer URLs of all listed members.
+    pub urls: Vec<String>,
 }
 
 impl IgnoredList {
@@ -22,8 +24,9 @@ impl IgnoredList {
     /// etcd also restarts with one.
     pub(super) fn of(values: &Values) -> Option<Self> {
         let flag = "initial-cluster";
-        let has_several = values.is_given(flag) && initial_cluster(values).is_ok_and(|list| list.len() > 1);
-        has_several.then(|| Self { setting: values.setting(flag), text: values.text(flag).trim().to_owned() })
+        let list = initial_cluster(values).ok().filter(|list| values.is_given(flag) && list.len() > 1)?;
+        let urls = list.iter().flat_map(|(_, urls)| urls).map(ToString::to_string).collect();
+        Some(Self { setting: values.setting(flag), text: values.text(flag).trim().to_owned(), urls })
     }
 }
 

@@ -141,7 +141,7 @@ impl Startup {
             }
         };
         self.refuse_spent_code(&wal, &store).await?;
-        ignored_list::warn_if_contradicted(config, &wal, &store);
+        ignored_list::check(config, &wal, &store)?;
         self.decider.mark_running(stored_view(wal.data_dir.identity(), wal.data_dir.known()));
         self.decider.persisted.member.record_last_write(directory::last_write(&wal, &store, written_at));
         self.record_restored_checksum(&wal, &store).await?;

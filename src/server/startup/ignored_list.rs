@@ -1,36 +1,47 @@
-//! Warns if a member has only ever run alone, but its `--initial-cluster` lists other members. Outside auto mode, only
-//! the first startup reads that list, as in etcd. Several such members would therefore all serve, each with its own
-//! data.
+//! Checks a member that has only ever run alone, but whose `--initial-cluster` lists other members. Outside auto mode,
+//! only the first startup reads that list, as in etcd. Several such members would therefore all serve, each with its
+//! own data.
 //!
-//! A cluster that has ever had a second member gets no warning, because membership changes make the list outdated
-//! anyway.
+//! If the list lacks the member's registered peer URL, the data was created for another cluster, typically by a start or
+//! a restore with default flags, and startup is refused. Otherwise the operator may be about to add the other members,
+//! so the member only warns. A cluster that has ever had a second member is not checked, because membership changes
+//! make the list outdated anyway.
 
 use super::directory::inspected_view;
 use crate::cluster::start::{ClusterView, stored_view};
 use crate::config::Config;
+use crate::server::Error;
 use crate::server::open::{OpenedLog, OpenedStore};
 
-pub(super) fn warn_if_contradicted(config: &Config, wal: &OpenedLog, store: &OpenedStore) {
-    let Some(ignored) = &config.member.ignored_list else { return };
+/// # Errors
+/// When the data belongs to a single member that is not in the list.
+pub(super) fn check(config: &Config, wal: &OpenedLog, store: &OpenedStore) -> Result<(), Error> {
+    let Some(ignored) = &config.member.ignored_list else { return Ok(()) };
     // The metadata files cheaply rule out most members that have ever had a peer. The rest need the WAL, which has the
     // latest membership changes.
     if !stored_view(wal.data_dir.identity(), wal.data_dir.known()).seems_always_alone() {
-        return;
+        return Ok(());
     }
     // An unreadable WAL is reported later during startup.
     let Ok(ClusterView { is_sole_voter: true, members, removed, .. }) = inspected_view(wal, store) else {
-        return;
+        return Ok(());
     };
-    let ([own], []) = (members.as_slice(), removed.as_slice()) else { return };
+    let ([own], []) = (members.as_slice(), removed.as_slice()) else { return Ok(()) };
     let stored: Vec<_> = own.urls.iter().map(|url| format!("{}={url}", own.name)).collect();
-    tracing::warn!(
-        "{} is ignored, and this member serves alone: the list has {}, but the data belongs to a cluster that \
-         has only ever had {}. To bootstrap the listed cluster, stop all members that log this, move aside \
-         the contents of their data directories and any --wal-dir, and restart them. The new cluster is \
-         empty, so if you need these keys, first save a snapshot and restore it on all listed members: see \
-         docs/restore.md. To keep a single member, remove the others from the list",
-        ignored.setting,
+    let explanation = format!(
+        "the list has {}, but the data belongs to a cluster that has only ever had {}. To bootstrap the listed \
+         cluster, stop all members that log this, move aside the contents of their data directories and any \
+         --wal-dir, and restart them. The new cluster is empty, so if you need these keys, restore a snapshot \
+         on all listed members, with the list in --initial-cluster: see docs/restore.md. To keep a single \
+         member, or to save its snapshot, remove the others from the list",
         ignored.text,
         stored.join(",")
     );
+    let setting = &ignored.setting;
+    if !own.has_any_url(&ignored.urls) {
+        let reason = format!("{setting} is ignored, so this member would serve alone: {explanation}");
+        return Err(Error::startup_refused(reason));
+    }
+    tracing::warn!("{setting} is ignored, and this member serves alone: {explanation}");
+    Ok(())
 }

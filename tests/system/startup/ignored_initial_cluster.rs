@@ -1,5 +1,5 @@
 //! Tests that a member that was bootstrapped alone warns when it ignores an `--initial-cluster` that lists other
-//! members. Ordinary restarts must not warn.
+//! members, and is refused if that list does not even include it. Ordinary restarts must not warn.
 
 use std::fs;
 use std::process::Command;
@@ -110,6 +110,24 @@ async fn a_single_member_is_silent_unless_the_list_has_other_members() {
     }
     let moved = Launch { folder: launch.folder.clone(), ..Launch::new(decklog_program(), &["--name=one"]) };
     assert!(!Server::launch(moved).await.launch.log().contains(WARNING));
+}
+
+/// A start or a restore with default flags registers a peer URL that the real list lacks. If that happened on several
+/// hosts, each would serve its own data.
+#[tokio::test]
+async fn data_of_an_unlisted_single_member_is_refused() {
+    let server = Server::start(decklog_program(), &[]).await;
+    ctl(&server.launch.client_url(), "put key value");
+    let mut launch = Launch { folder: server.stop().await.folder, ..Launch::new(decklog_program(), &[]) };
+    let own = format!("--initial-cluster=one={}", launch.peer_url());
+    launch.more_flags = vec![format!("{own},two=unix://two.sock")];
+    let status = launch.spawn().ended().await;
+    assert_eq!(status.and_then(|status| status.code()), Some(1), "{}", launch.log());
+    assert!(launch.log().contains("this member would serve alone"), "{}", launch.log());
+
+    launch.more_flags = vec![own];
+    let server = Server::launch(launch).await;
+    assert_eq!(ctl(&server.launch.client_url(), "get key"), "key\nvalue\n");
 }
 
 #[tokio::test]
