@@ -275,7 +275,13 @@ impl PutFlags {
                 return Err(Exit::usage("put command needs only 1 argument when 'ignore-value' is set"));
             }
             ([key], false) => (key, input().ok_or_else(|| Exit::usage(NO_VALUE))?.into()),
-            ([key, value, ..], false) => (key, bytes_of(value)),
+            ([key, value, rest @ ..], false) if rest.iter().all(|word| word.is_empty()) => {
+                (key, bytes_of(value))
+            }
+            // etcdctl drops further words, so an unquoted value would be stored truncated.
+            (_, false) => {
+                return Err(Exit::usage("put takes one value: put quotes around a value with spaces"));
+            }
         };
         let lease = super::leases::parse_id(&self.lease);
         let lease =
@@ -292,11 +298,6 @@ impl PutFlags {
             let mut value = Vec::new();
             io::stdin().read_to_end(&mut value).is_ok_and(|bytes| bytes > 0).then_some(value)
         })?;
-        if self.words.len() > 2 {
-            terminal::hint(
-                "only the first word after the key is stored; put quotes around a value with spaces",
-            );
-        }
         let response = context.client().await?.call(request).await?;
         let output = context.printer.message(&response).fields(|out| put_fields(out, &response));
         output.simple(|out| put_lines(out, &response)).print()

@@ -92,7 +92,6 @@ async fn common_mistakes_get_a_hint_at_a_terminal() {
     stdout(&format!("{} role add app", flags_for(&server)));
     for (args, hint) in [
         ("put key", "then press Ctrl-D"),
-        ("put key hello world", "put quotes around"),
         ("put key value --lease=7587862072907194882", &format!("is {:x} in", 7_587_862_072_907_194_882_u64)),
         ("lease revoke 7587862072907194882", "in hexadecimal"),
         ("role grant-permission app read /app/*", "use --prefix"),
