@@ -22,12 +22,25 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Refuses to bootstrap an empty cluster with `--take-over`, or beside a backup that has data. With
 /// `--initial-cluster-state=auto`, the startup decision waits in both cases instead.
 ///
+/// A member in a subdirectory of the data directory also prevents the bootstrap.
+///
 /// An initial member that starts late finds the backup that its peers have begun. It may start if they run its cluster,
 /// because it then receives their data.
 ///
 /// # Errors
 /// `Stage` for the refusal. `DataDir` if the directory itself shows what is wrong.
 pub(super) async fn check_no_data_expected(config: &Config, tls: &Tls) -> Result<(), Error> {
+    // A volume that is mounted one level too high, or a shortened `--data-dir`, leaves the member in a subdirectory.
+    if let Some(nested) =
+        DataDirPaths::of(&data_dir(config), None).nested_member().filter(|_| !config.take_over)
+    {
+        return Err(Error::startup_refused(format!(
+            "{} holds no member, but {} does; set --data-dir to that directory, or move it elsewhere to bootstrap \
+             an empty cluster",
+            data_dir(config).display(),
+            nested.display()
+        )));
+    }
     let refusal = match &config.member.features.backup {
         _ if config.take_over => Wait::NothingToTakeOver,
         Some(backup) if has_data(backup).await => Wait::BackupHasData(backup.location.to_string()),

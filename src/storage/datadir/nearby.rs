@@ -89,6 +89,16 @@ pub(crate) fn find_nearby(
     search.found
 }
 
+impl DataDirPaths {
+    /// Returns a subdirectory of the data directory that is itself the data directory of a Decklog or etcd member.
+    pub(crate) fn nested_member(&self) -> Option<PathBuf> {
+        let children = fs::read_dir(&self.root).ok()?.flatten().take(MAX_ENTRIES_PER_DIR);
+        children
+            .map(|child| child.path())
+            .find(|child| child.join(MEMBER).is_dir() && super::is_initialised(child))
+    }
+}
+
 impl Search<'_> {
     fn visit(&mut self, dir: &Path, level: usize) {
         let found = match fs::metadata(dir) {

@@ -169,3 +169,14 @@ fn an_unknown_subcommand_fails() {
         assert!(output.code == Some(1) && output.stderr_text().contains("unknown command"), "{output:?}");
     }
 }
+
+#[tokio::test]
+async fn no_empty_cluster_starts_one_level_above_a_member() {
+    let launch = Launch::new(decklog_program(), &["--data-dir=volume/data"]);
+    let mut launch = Server::launch(launch).await.stop().await;
+    launch.more_flags = vec!["--data-dir=volume".to_owned()];
+    let status = launch.spawn().ended().await;
+    assert_eq!(status.and_then(|status| status.code()), Some(1), "{}", launch.log());
+    assert!(launch.log().contains("volume/data does; set --data-dir"), "{}", launch.log());
+    assert_eq!(list_names(&launch.folder.path().join("volume")), ["data"]);
+}

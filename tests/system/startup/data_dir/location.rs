@@ -143,9 +143,11 @@ async fn nearby_data_warning(launch: &Launch) -> String {
 async fn a_new_cluster_warns_about_nearby_data() {
     let mut launch = Launch::new(decklog_program(), &[]);
     let top = launch.folder.path().canonicalize().expect("the folder exists");
-    for (data_dir, more) in
-        [("disk/sibling", "--wal-dir=logs/old"), ("disk/new/child", "--wal-dir="), ("one.etcd", "--wal-dir=")]
-    {
+    for (data_dir, more) in [
+        ("disk/sibling", "--wal-dir=logs/old"),
+        ("disk/new/data/child", "--wal-dir="),
+        ("one.etcd", "--wal-dir="),
+    ] {
         launch.more_flags = vec![format!("--data-dir={data_dir}"), more.to_owned()];
         put_once(&launch).await;
     }
@@ -161,7 +163,7 @@ async fn a_new_cluster_warns_about_nearby_data() {
     let expected = [
         "/backups/monday (a snapshot)",
         "/disk/copy (a continuous backup)",
-        "/disk/new/child (a Decklog member)",
+        "/disk/new/data/child (a Decklog member)",
         "/disk/new/member.old (a Decklog member)",
         "/disk/sibling (a Decklog member)",
         "/logs/old (a WAL)",
