@@ -9,7 +9,6 @@ mod root_user;
 mod services;
 mod serving_state;
 mod standby;
-mod standby_faults;
 mod standby_refusal;
 mod threads;
 
@@ -65,7 +64,6 @@ use crate::storage::datadir::{DataDir, DivergedMark};
 use crate::telemetry::metrics::Metrics;
 use missing_members::MissingMembers;
 use readiness::ReadinessCheck;
-use standby_faults::StandbyFaults;
 use threads::StageThreads;
 
 pub(super) use root_user::check_root_password_file;
@@ -351,7 +349,6 @@ impl Stages {
                 self.metrics.clone(),
                 ReadinessCheck::of(self, config),
             ));
-            jobs.spawn(StandbyFaults::of(self).run());
         }
         jobs.spawn(certificates::run(self.server_tls.clone(), self.metrics.clone()));
         jobs.spawn(startup.monitor(self.reporter(config, &self.consensus), self.peers.clone()));

@@ -31,7 +31,6 @@ const HIDDEN_V2_DATA: &str = "This check cannot detect v2 data while the v2 API 
                               any, --take-over fails without changing anything, and you can restart etcd.\n";
 const NOT_COMPARED: &str =
     "The data was not compared, because hashing pauses writes on etcd. Add --hash to compare it.\n";
-const NO_VOTER: &str = "a standby does not list the members: add a voter to --endpoints";
 /// How long the members may take to apply a switch into or out of mixed mode, in which the cluster allows etcd members.
 const MODE_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -145,11 +144,6 @@ impl Step {
         migration: &mut MigrationState,
     ) -> Result<StepResult, Error> {
         let text = match self {
-            Self::Check(_) | Self::Status { .. } if migration.members.is_empty() => {
-                let text = format!("{}Do not stop any member now:\n- {NO_VOTER}\n", members_table(migration));
-                return Ok(StepResult { text, blockers: vec![NO_VOTER.to_owned()] });
-            }
-            _ if migration.members.is_empty() => return Err(Error::NotReady(vec![NO_VOTER.to_owned()])),
             Self::Check(_) => return check(migration).await,
             Self::Status { hash, mix_with_untested_etcd, .. } => {
                 let compares_data = *hash || !migration.hashing_pauses_writes();
@@ -305,7 +299,7 @@ async fn set_mixed(client: &EtcdClient, migration: &mut MigrationState, mixed: &
 }
 
 fn members_table(migration: &MigrationState) -> String {
-    let rows = migration.with_standbys().map(|member| {
+    let rows = migration.members.iter().map(|member| {
         let state = member.state.as_ref().ok();
         let software = state.map(MemberState::name_and_version);
         let software = software.map_or("no answer".to_owned(), |(name, version)| format!("{name} {version}"));
@@ -313,26 +307,20 @@ fn members_table(migration: &MigrationState) -> String {
         vec![member.name.clone(), format!("{:x}", member.id), software, member.role().to_owned(), hash]
     });
     table::render(&["NAME", "ID", "PROGRAM", "ROLE", "HASH"], &rows.collect::<Vec<_>>())
-        + &migration.describe_standbys()
 }
 
 fn members_json(migration: &MigrationState) -> Value {
-    let members = migration.with_standbys().map(|member| {
+    let members = migration.members.iter().map(|member| {
         let state = member.state.as_ref().ok();
         let (software, version) = state.map(MemberState::name_and_version).unzip();
-        let mut fields = json!({
+        json!({
             "name": member.name,
             "id": format!("{:x}", member.id),
             "program": software,
             "version": version,
             "role": member.role(),
             "hash": state.and_then(|state| state.hash).map(|hash| hash.value),
-        });
-        if member.is_standby {
-            fields["lag_seconds"] = json!(state.and_then(|state| Some(state.standby_health?.lag_seconds)));
-            fields["diverged"] = json!(state.and_then(|state| migration.has_diverged(state)));
-        }
-        fields
+        })
     });
     members.collect()
 }

@@ -232,10 +232,6 @@ impl Dispatcher {
             ));
         }
         let is_readyz = serves.http != HttpScope::None && is_get && request.uri().path() == "/readyz";
-        let includes = |check: &str| {
-            let mut pairs = request.uri().query().unwrap_or_default().split('&');
-            is_readyz && !pairs.any(|pair| pair.strip_prefix("exclude=") == Some(check))
-        };
         if serves.http != HttpScope::None
             && let Some(not_serving) = self.serving_state.not_serving()
             && let Some(response) = not_serving.probe_response(request.uri().path(), request.uri().query())
@@ -243,20 +239,10 @@ impl Dispatcher {
             return ResponseBody::of_http(response);
         }
         if is_readyz
-            && let Some(fault) =
-                self.reporter.status.standby_faults().into_iter().find(|it| includes(it.check))
-        {
-            return ResponseBody::of_http(not_ready(fault.check, &fault.reason));
-        }
-        if includes("membership")
+            && !request.uri().query().unwrap_or_default().split('&').any(|pair| pair == "exclude=membership")
             && let Some(reason) = self.reporter.why_not_ready()
         {
             return ResponseBody::of_http(not_ready("membership", &reason));
-        }
-        if serves.peer
-            && let Some(refusal) = peer_http::refuse_stale_list(&request, &self.consensus).await
-        {
-            return ResponseBody::of_http(refusal);
         }
         if serves.peer
             && let Some(response) = self.peer_http.answer(&request)

@@ -98,11 +98,6 @@ impl NotServing {
     /// Returns the name of the `/readyz` check to report as failed, and the reason why the member is not serving
     /// clients.
     fn failed_check(&self) -> (&'static str, String) {
-        if let Self::Starting(_, Some(status)) = self
-            && let Some(fault) = status.standby_faults().into_iter().next()
-        {
-            return (fault.check, fault.reason);
-        }
         match self {
             Self::Starting(_, status) => match status.as_ref().and_then(StartStatus::reason) {
                 Some(reason) => ("membership", reason),

@@ -2,8 +2,6 @@
 
 mod hashes;
 
-use std::time::Duration;
-
 use http::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, StatusCode};
 use serde_json::{Map, Value, json};
@@ -11,17 +9,11 @@ use serde_json::{Map, Value, json};
 use super::http::{HttpResponse, path, plain, text, version_response};
 use crate::base::ids::ClusterId;
 use crate::base::version::{DECKLOG_VERSION, oldest_mixing_etcd, reported_version};
-use crate::client_error::STANDBY_IS_BEHIND;
 use crate::cluster::corruption::route::{CLUSTER_HEADER, id_header};
 use crate::cluster::peers::DECKLOG_HEADER;
-use crate::pipeline::consensus::Handle;
 use crate::state::members::Members;
 use crate::wire::etcdserverpb::Member;
 pub(super) use hashes::{hash_kv, is_hash_request};
-
-/// How long a standby (a permanent learner) may take to catch up with the leader before it rejects a request for
-/// `/members`.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves `/members` and `/version` on the peer URLs. Cheap to clone.
 #[derive(Clone)]
@@ -62,18 +54,6 @@ impl PeerEndpoints {
         let members: Vec<Value> = self.members.list().into_iter().map(to_json).collect();
         json_response(self.cluster, &format!("{}\n", Value::Array(members)))
     }
-}
-
-/// Returns an error response for `/members` if this member is a standby (a permanent learner) that is not up to date. A
-/// joining etcd member uses the first member list that it receives, but tries the next peer after an error.
-pub(super) async fn refuse_stale_list<B>(request: &Request<B>, consensus: &Handle) -> Option<HttpResponse> {
-    let progress = consensus.progress();
-    if !progress.is_standby() || request.method() != Method::GET || path(request).ok()? != "/members" {
-        return None;
-    }
-    let barrier = tokio::time::timeout(CATCH_UP_TIMEOUT, consensus.read_barrier()).await;
-    let is_current = matches!(barrier, Ok(Ok(_))) && !progress.standby.has_diverged();
-    (!is_current).then(|| plain(StatusCode::SERVICE_UNAVAILABLE, &format!("{STANDBY_IS_BEHIND}\n")))
 }
 
 fn method_not_allowed() -> HttpResponse {

@@ -21,20 +21,11 @@ const REPEAT_AFTER: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub(crate) struct StartStatus(Arc<Mutex<Shared>>);
 
-/// Why a standby (a permanent learner) in an etcd cluster cannot provide a complete backup.
-#[derive(Clone, PartialEq)]
-pub(crate) struct StandbyFault {
-    /// The name of the `/readyz` check that fails.
-    pub check: &'static str,
-    pub reason: String,
-}
-
 #[derive(Default)]
 struct Shared {
     is_auto: bool,
     report: MemberReport,
     reason: Option<String>,
-    standby_faults: Vec<StandbyFault>,
     serves_clients: bool,
     callers: BTreeSet<String>,
     revision: i64,
@@ -108,14 +99,6 @@ impl StartStatus {
     /// Returns why the member is not ready, as far as startup and the peers' reports show.
     pub fn reason(&self) -> Option<String> {
         self.0.lock().reason().map(str::to_owned)
-    }
-
-    pub fn standby_faults(&self) -> Vec<StandbyFault> {
-        self.0.lock().standby_faults.clone()
-    }
-
-    pub fn set_standby_faults(&self, faults: Vec<StandbyFault>) {
-        self.0.lock().standby_faults = faults;
     }
 
     pub fn is_waiting(&self) -> bool {

@@ -280,19 +280,15 @@ pub(crate) enum Wait {
     StandbyIsVoter(u64),
     #[error(
         "the standby {name} occupies the only learner slot of a cluster with etcd members. Stop it, run etcdctl \
-        member remove {id:x}, and add it again once this member is a voter"
+        member remove {id:x}, and see UPGRADING.md"
     )]
     StandbyHoldsLearnerSlot { name: String, id: u64 },
     #[error(
         "this standby has no leader, and {NO_PROMOTION}. Bring the voters back, or repair the network. Only if \
-        they are permanently lost, make sure that they stay down, and {}; writes that only they had are then lost",
-        if *.is_mixed {
-            "restore the backup (docs/standby-etcd.md)"
-        } else {
-            "start this member once without --standby and with --force-new-cluster (docs/quorum-loss.md)"
-        }
+        they are permanently lost, make sure that they stay down, and start this member once without --standby and \
+        with --force-new-cluster (docs/quorum-loss.md); writes that only they had are then lost"
     )]
-    StandbyWithoutLeader { is_mixed: bool },
+    StandbyWithoutLeader,
     #[error(
         "{flag} is refused, because this member is a standby, and its cluster still has a quorum: the voter at \
         {url} is responding. Forcing a standby can stop the voters. Remove {flag}, and start it with --standby. To \
@@ -300,15 +296,9 @@ pub(crate) enum Wait {
     )]
     StandbyIsForced { flag: &'static str, url: String },
     #[error(
-        "{0} is refused, because this member is a standby of an etcd cluster, and any etcd member that reached it \
-        afterwards would exit. Remove {0}, and start it with --standby. To recover a lost cluster, restore the backup \
-        (docs/standby-etcd.md), or run decklog rescue if there is none"
-    )]
-    StandbyOfEtcdIsForced(&'static str),
-    #[error(
         "{0} is refused, because this member is a learner of an etcd cluster, and any etcd member that reached it \
         afterwards would exit. Remove {0}. To recover a lost cluster, use a surviving voter, restore the backup \
-        (docs/standby-etcd.md), or run decklog rescue on this member's data"
+        (docs/backup-etcd.md), or run decklog rescue on this member's data"
     )]
     LearnerOfEtcdIsForced(&'static str),
     #[error(

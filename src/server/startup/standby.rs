@@ -47,8 +47,7 @@ impl Startup {
         let [committed, _] =
             memberships_in_wal(&wal.content, store.store.applied().index, stored).map_err(Error::from_wal)?;
         if committed.mixed().is_some() {
-            let wait = if is_standby { Wait::StandbyOfEtcdIsForced } else { Wait::LearnerOfEtcdIsForced };
-            return Err(Error::startup_refused(wait(flag).to_string()));
+            return Err(Error::startup_refused(Wait::LearnerOfEtcdIsForced(flag).to_string()));
         }
         if !is_standby {
             return Ok(());
@@ -78,8 +77,7 @@ impl Startup {
         let members = reporter.members.now();
         if !self.status.is_auto() && members.get(reporter.identity.member).is_some_and(|own| own.is_standby())
         {
-            self.wait_log
-                .log(&Wait::StandbyWithoutLeader { is_mixed: members.mixed().is_some() }.to_string());
+            self.wait_log.log(&Wait::StandbyWithoutLeader.to_string());
         }
     }
 }

@@ -37,7 +37,7 @@ impl MigrationState {
     /// Returns the problems that prevent exporting the Decklog members' data to etcd.
     pub async fn export_blockers(&self) -> Result<Vec<String>, Error> {
         let mut problems = Vec::new();
-        for member in self.with_standbys() {
+        for member in &self.members {
             problems.extend(member.peer_urls.iter().filter(|url| !etcd_can_parse(url)).map(|url| {
                 format!(
                     "etcd cannot parse the peer URL {url:?} of member {}: change it with etcdctl member \

@@ -2,7 +2,7 @@
 //! only once.
 
 use super::state::MigrationState;
-use crate::net::client::{Error, comparable_hashes, standby_hash};
+use crate::net::client::{Error, comparable_hashes};
 
 /// The data size that etcd can hash in less than a heartbeat interval.
 const CHEAP_BYTES: i64 = 16 << 20;
@@ -13,8 +13,8 @@ impl MigrationState {
         self.states().any(|state| state.decklog.is_none() && state.status.db_size_in_use > CHEAP_BYTES)
     }
 
-    /// Hashes the data of the voters and standbys (permanent learners) at one revision, and stores the hashes. Returns
-    /// a problem if the voters' hashes differ or cannot be compared.
+    /// Hashes the data of the voters at one revision, and stores the hashes. Returns a problem if they differ or cannot
+    /// be compared.
     pub async fn compare_data(&mut self) -> Result<Option<String>, Error> {
         let states = self.members.iter_mut().filter_map(|member| member.state.as_mut().ok());
         let mut voters: Vec<_> = states.filter(|state| !state.status.is_learner).collect();
@@ -24,9 +24,6 @@ impl MigrationState {
         };
         for (voter, hash) in voters.iter_mut().zip(&hashes) {
             voter.hash = Some(*hash);
-        }
-        for standby in self.standbys.iter_mut().filter_map(|member| member.state.as_mut().ok()) {
-            standby.hash = standby_hash(&standby.client, hashes.first().copied()).await;
         }
         let problem = "the members have different data: replace the one whose hash differs";
         Ok(hashes.iter().any(|hash| *hash != hashes[0]).then(|| problem.to_owned()))

@@ -8,11 +8,7 @@ use tonic::Code;
 
 use super::CHECK_INTERVAL;
 use crate::base::version::{etcd_cannot_mix, etcd_cluster_version};
-use crate::client_error::ClientError;
-use crate::net::client::{
-    DataHash, Error, EtcdClient, MemberClients, MemberResponse, TrustPolicy, standby_hash,
-};
-use crate::tools::standby::{DIVERGED_REMEDY, StandbyHealth};
+use crate::net::client::{DataHash, Error, EtcdClient, MemberClients, MemberResponse, TrustPolicy};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::moving::MoveStatusResponse;
 
@@ -20,10 +16,9 @@ use crate::wire::moving::MoveStatusResponse;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct MigrationState {
-    /// The members other than standbys (permanent learners). Empty if the only endpoint is a standby.
+    /// The members other than standbys (permanent learners), which do not affect whether a voter may stop.
     pub members: Vec<PolledMember>,
-    /// The standbys (permanent learners), which are shown in the output but never block a migration.
-    pub standbys: Vec<PolledMember>,
+    has_standby: bool,
     pub has_authentication: bool,
 }
 
@@ -32,7 +27,6 @@ pub(super) struct PolledMember {
     /// The member's name, escaped for printing, or its ID if it has no name.
     pub name: String,
     pub is_learner: bool,
-    pub is_standby: bool,
     pub peer_urls: Vec<String>,
     /// The member's state, or the reason why it could not be queried.
     pub state: Result<MemberState, String>,
@@ -48,17 +42,13 @@ pub(super) struct MemberState {
     has_other_members: bool,
     /// The data hash, set by `compare_data`. All members hash at the same revision and compaction revision.
     pub hash: Option<DataHash>,
-    pub standby_health: Option<StandbyHealth>,
 }
 
 impl MigrationState {
     pub async fn poll(client: &EtcdClient, trusted: TrustPolicy) -> Result<Self, Error> {
-        let list = match client.call(pb::MemberListRequest::default()).await {
-            Err(error) if error.to_string() == ClientError::NotSupportedForLearner.text() => {
-                return Self::poll_standby(client).await.ok_or(error);
-            }
-            list => list?,
-        };
+        let mut list = client.call(pb::MemberListRequest::default()).await?;
+        let all_members = list.members.clone();
+        list.members.retain(|member| !member.is_standby());
         let has_authentication = match client.call(pb::AuthStatusRequest {}).await {
             Ok(status) => status.enabled,
             // etcd 3.4 lacks `AuthStatus`. The result does not matter there, because that version cannot share a
@@ -75,68 +65,14 @@ impl MigrationState {
                 member.name.escape_debug().to_string()
             },
             is_learner: member.is_learner,
-            is_standby: member.is_standby(),
             peer_urls: member.peer_ur_ls.clone(),
             state: response.map(MemberState::new),
         });
-        let (standbys, members) = members.partition(|member| member.is_standby);
-        let mut migration = Self { members, standbys, has_authentication };
-        for standby in migration.standbys.iter_mut().filter_map(|member| member.state.as_mut().ok()) {
-            standby.standby_health = StandbyHealth::fetch(&standby.client).await;
-        }
+        let has_standby = all_members.len() > list.members.len();
+        let mut migration = Self { members: members.collect(), has_standby, has_authentication };
         migration.members.sort_by(|one, other| one.name.cmp(&other.name));
-        migration.check_consistency(&list.members).await?;
+        migration.check_consistency(&all_members).await?;
         Ok(migration)
-    }
-
-    /// Polls an endpoint that is a standby (a permanent learner). A standby does not return the member list, so the
-    /// result contains only the standby itself.
-    async fn poll_standby(client: &EtcdClient) -> Option<Self> {
-        let mut state = MemberState::new(MemberResponse::fetch(client.clone()).await.ok()?);
-        state.standby_health = Some(StandbyHealth::fetch(client).await?);
-        state.hash = standby_hash(client, None).await;
-        let standby = PolledMember {
-            id: state.status.header?.member_id,
-            name: client.current_endpoint()?,
-            is_learner: true,
-            is_standby: true,
-            peer_urls: Vec::new(),
-            state: Ok(state),
-        };
-        Some(Self { members: Vec::new(), standbys: vec![standby], has_authentication: false })
-    }
-
-    pub fn with_standbys(&self) -> impl Iterator<Item = &PolledMember> {
-        self.members.iter().chain(&self.standbys)
-    }
-
-    /// Checks whether a standby (a permanent learner) reports that its data has diverged, or has a data hash that no
-    /// voter has. Returns `None` if neither its metrics nor the hashes are available.
-    pub fn has_diverged(&self, standby: &MemberState) -> Option<bool> {
-        let voters: Vec<_> = self.states().filter_map(|state| state.hash).collect();
-        let differs = standby.hash.filter(|_| !voters.is_empty()).map(|hash| !voters.contains(&hash));
-        differs.max(standby.standby_health.map(|health| health.has_diverged))
-    }
-
-    /// Returns one line for each standby (permanent learner), with its lag or its problem.
-    pub fn describe_standbys(&self) -> String {
-        let describe = |PolledMember { name, state, .. }: &PolledMember| match state {
-            Err(_) => {
-                format!("The standby {name} is unreachable. If it is running, add its URL to --endpoints.\n")
-            }
-            Ok(state) if self.has_diverged(state) == Some(true) => {
-                format!("The data of the standby {name} differs from the voters'. {DIVERGED_REMEDY}\n")
-            }
-            Ok(state) => match state.standby_health {
-                Some(health) => format!("The standby {name} has a lag of {:.3} s.\n", health.lag_seconds),
-                None => {
-                    format!(
-                        "The lag of the standby {name} is unknown, because that URL does not serve metrics.\n"
-                    )
-                }
-            },
-        };
-        self.standbys.iter().map(describe).collect()
     }
 
     pub fn states(&self) -> impl Iterator<Item = &MemberState> {
@@ -207,6 +143,7 @@ impl MigrationState {
         let mixing_blockers = [
             (self.voters() < 3, "it has fewer than three voters, so it loses quorum while one is down"),
             (self.members.len() > self.voters(), "it has a learner: promote or remove it"),
+            (self.has_standby, "it has a standby, which cannot run beside etcd: remove it"),
             (
                 self.has_authentication,
                 "authentication is enabled, and permission checks differ between etcd versions",
@@ -225,7 +162,6 @@ impl MigrationState {
 impl PolledMember {
     pub fn role(&self) -> &'static str {
         match &self.state {
-            _ if self.is_standby => "standby",
             _ if self.is_learner => "learner",
             Ok(state) if state.status.leader == self.id => "leader",
             _ => "follower",
@@ -235,15 +171,7 @@ impl PolledMember {
 
 impl MemberState {
     fn new(MemberResponse { client, status, decklog }: MemberResponse) -> Self {
-        Self {
-            client,
-            status,
-            decklog,
-            is_in_sync: false,
-            has_other_members: false,
-            hash: None,
-            standby_health: None,
-        }
+        Self { client, status, decklog, is_in_sync: false, has_other_members: false, hash: None }
     }
 
     /// Returns "Decklog" or "etcd", and the version that the member runs.

@@ -38,8 +38,8 @@ pub(crate) async fn hash_kv(request: Request<Incoming>, service: &MaintenanceSer
     if request.headers().get(CLUSTER_HEADER).is_some_and(|id| !id.is_empty() && *id != id_header(cluster.0)) {
         return plain(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch\n");
     }
-    // A standby (a permanent learner) returns no hash, because a single mismatching peer fails etcd's
-    // InitialCorruptCheck. Both etcd and Decklog skip a peer that responds with 404.
+    // A standby (a permanent learner) returns no hash, because its wrong data must not stop a voter or raise an alarm.
+    // A corruption check skips a peer that responds with 404.
     if service.consensus.progress().is_standby() {
         return plain(
             StatusCode::NOT_FOUND,

@@ -58,6 +58,8 @@ async fn a_standby_runs_only_once_the_migration_is_finished() {
     let standby = Server::launch(launch).await;
     assert_eq!(probe(&standby, "/readyz"), 200);
 
+    let check = decklog(&format!("move check --endpoints={}", voter.launch.client_url())).await;
+    assert!(check.code == Some(1) && check.stdout_text().contains("it has a standby"), "{check:?}");
     let (code, error) = run_move(&voter, "back --to=3.6").await;
     assert!(code == Some(1) && error.contains("the standby dr cannot run beside etcd"), "{error}");
     standby.stop().await;
