@@ -15,6 +15,9 @@ use crate::net::Tls;
 use crate::state::auth::Auth;
 use crate::state::members::size;
 
+/// The start of the error message for a process that must wait for `member add`.
+pub(super) const NOT_ADMITTED: &str = "the cluster uses authentication, so root must add this member";
+
 /// The rules for processes that ask to be added as a learner.
 #[derive(Clone)]
 pub struct JoinPolicy {
@@ -68,8 +71,7 @@ impl JoinPolicy {
             return Ok(());
         }
         Err(Status::permission_denied(format!(
-            "the cluster uses authentication, so root must add this member: run etcdctl member add NAME \
-             --learner --peer-urls={}",
+            "{NOT_ADMITTED}: run etcdctl member add NAME --learner --peer-urls={}",
             urls.join(",")
         )))
     }

@@ -8,6 +8,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use tonic::transport::Channel;
 use tonic::{Status, TimeoutExpired};
 
+use super::join_policy::NOT_ADMITTED;
 use super::{MAX_MESSAGE_BYTES, Peers, endpoint, etcd, foreign, metadata};
 use crate::base::ids::{ClusterId, LeaseId, MemberId};
 use crate::net::Tls;
@@ -45,6 +46,9 @@ pub enum AskError {
     Members(String),
     #[error("no member could change the membership{0}")]
     Change(String),
+    /// The leader's response to a caller that only an administrator may add.
+    #[error("{0}")]
+    NotAdmitted(String),
 }
 
 /// Fetches the cluster's member list from the first of `urls` that returns it. Any member may call this, even one that
@@ -88,7 +92,7 @@ pub async fn ask_members(urls: &[String], tls: &Tls) -> Result<KnownCluster, Ask
 /// accepts it. Skips the member at `local_urls`, which are the caller's own peer URLs.
 ///
 /// # Errors
-/// `AskError::Change`, with the error from each member.
+/// `AskError::Change`, with the error from each member, or `AskError::NotAdmitted`.
 pub async fn request_change(
     (known, local_urls): (&KnownCluster, &BTreeSet<&str>),
     change: &MemberChange,
@@ -103,11 +107,14 @@ pub async fn request_change(
                 let mut request = tonic::Request::new(change.clone());
                 let anonymous = (MemberId(0), Incarnation::default());
                 *request.metadata_mut() = metadata(known.id, anonymous, MemberId(member.id));
-                let response = PeerClient::new(channel).change_members(request).await;
-                response.map_err(|status| format!("{url}: {}", status.message()))
+                Ok(PeerClient::new(channel).change_members(request).await)
             };
             match attempt.await {
-                Ok(_) => return Ok(()),
+                Ok(Ok(_)) => return Ok(()),
+                Ok(Err(status)) if status.message().starts_with(NOT_ADMITTED) => {
+                    return Err(AskError::NotAdmitted(status.message().to_owned()));
+                }
+                Ok(Err(status)) => failed.push(format!("{url}: {}", status.message())),
                 Err(why) => failed.push(why),
             }
         }

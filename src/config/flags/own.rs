@@ -85,7 +85,7 @@ pub(super) const ACCESS: &[Flag] = &[
         Text,
         "",
         "Enable authentication before serving clients, with the root password from this file; applies only if \
-         the cluster never had users",
+         the cluster never had users, or was restored with authentication disabled",
     ),
     honoured(
         "client-cert-allowed-cn",

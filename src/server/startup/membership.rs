@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::directory::inspected_view;
 use super::{MIN_PAUSE, Opening, Startup};
 use crate::base::ids::{ClusterId, MemberId, Revision};
+use crate::cluster::peers::AskError;
 use crate::cluster::start::{
     self, BootstrapPlan, ClusterView, ForcedRecovery, JoinRequest, ListedMember, MemberReport, Wait,
     stored_view, unix_millis,
@@ -50,6 +51,7 @@ impl Startup {
                 tracing::info!(change = what, "the cluster has accepted a membership change");
                 tokio::time::sleep(MIN_PAUSE).await;
             }
+            Err(AskError::NotAdmitted(advice)) => self.wait(&advice).await,
             Err(error) => {
                 let remedy = match view.member_id {
                     0 => "If the leader runs etcd, use etcdctl member remove, and member add --learner",

@@ -326,7 +326,7 @@ async fn kubernetes_resumes_after_a_failover() {
     authority.sign("client", &CertificateOptions::default());
     let mut hosts = Hosts::with_standby();
     hosts.secure(&authority);
-    hosts.start_until_ready(&[0, 1, 2, STANDBY]).await;
+    hosts.start_until_ready(&[0, 1, 2]).await;
     let ports: Vec<_> = hosts.launches.iter().map(|launch| launch.client_port).collect();
     let ctl = async |host: usize, args: &str, code, part: &str| {
         let [ca, cert, key] = ["ca.crt", "calls.crt", "calls.key"].map(|name| authority.file(name));
@@ -334,6 +334,10 @@ async fn kubernetes_resumes_after_a_failover() {
             format!("--endpoints=https://127.0.0.1:{} --cacert={ca} --cert={cert} --key={key}", ports[host]);
         expect(&format!("ctl {args} {flags} --dial-timeout=30s --command-timeout=30s"), code, part).await
     };
+    // Both ports trust the same CA, so root must add the standby.
+    let url = format!("https://127.0.0.1:{}", hosts.launches[STANDBY].peer_port);
+    ctl(0, &format!("member add dr-3 --learner --peer-urls={url} --user=root:secret"), 0, "added").await;
+    hosts.start_until_ready(&[STANDBY]).await;
     ctl(0, "user add client --no-password --user=root:secret", 0, "created").await;
     ctl(0, "user grant-role client root --user=root:secret", 0, "granted").await;
     let (address, port) = watch::channel(ports[0]);
