@@ -191,10 +191,16 @@ impl DetachedStream {
     /// remote end has not read for a long time.
     ///
     /// # Errors
-    /// I/O errors of the connection.
+    /// I/O errors of the connection, or if only some of the bytes fit. The caller must then close the connection,
+    /// because the remote end would take later bytes for the missing ones.
     pub fn write_now(&mut self, bytes: &[u8]) -> io::Result<()> {
         let written = match &self.session {
-            None => self.socket.write_all(bytes),
+            None => self.socket.write(bytes).and_then(|written| match written == bytes.len() {
+                true => Ok(()),
+                false => {
+                    Err(io::Error::new(ErrorKind::WriteZero, "the send buffer took only part of a message"))
+                }
+            }),
             Some(session) => {
                 let mut session = session.lock();
                 let mut written = session.writer().write_all(bytes);
@@ -276,6 +282,14 @@ mod tests {
             }
             assert_eq!(&read[..], &part[..]);
         }
+    }
+
+    #[tokio::test]
+    async fn a_write_that_is_cut_short_fails() {
+        let (local, _remote) = shared().await;
+        let mut local = local.detach().expect("detached");
+        let error = local.write_now(&vec![0; 8 * BYTES]).expect_err("the send buffer is smaller");
+        assert_eq!(error.kind(), ErrorKind::WriteZero);
     }
 
     /// A member that receives raft messages sends keepalives from a thread other than the reading thread.
