@@ -60,6 +60,7 @@ pub(crate) use prefix_quota::V2_DELETION_MARKER;
 pub use queue::WaitQueues;
 pub use quota::Quota;
 pub use snapshot::MAX_SNAPSHOTS;
+pub(crate) use validate::MAX_NESTED_TXNS;
 pub use watch::{WatchResponses, WatchService};
 
 use tonic::Code;

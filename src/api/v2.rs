@@ -96,8 +96,14 @@ impl V2Api {
     }
 
     async fn read_body(&self, account: &Account, body: Incoming) -> Result<Bytes, V2Error> {
-        let body = Limited::new(account.track_request_body(body), self.max_body_bytes()).collect().await;
-        body.map(|body| body.to_bytes()).map_err(|error| V2Fault::InvalidForm.of(error))
+        let (mut body, mut bytes) =
+            (Limited::new(account.track_request_body(body), self.max_body_bytes()), Vec::new());
+        // Copy each chunk instead of collecting them, because even a chunk of one byte keeps a whole read buffer alive.
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|error| V2Fault::InvalidForm.of(error))?;
+            bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
+        }
+        Ok(bytes.into())
     }
 
     async fn keys(

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use prometheus::{HistogramVec, IntCounterVec};
 use tokio::sync::Notify;
 
-pub(crate) use account::Account;
+pub(crate) use account::{Account, ClientTransfer};
 use allowance::Allowance;
 pub(crate) use permit::{Permit, WritePermit};
 

@@ -343,8 +343,8 @@ const SECURITY: &[Flag] = &[
     honoured("self-signed-cert-validity", Unsigned, "1", "Validity of self-signed certificates in years"),
     honoured("peer-crl-file", Text, "", "Peer certificate revocation list"),
     honoured("cipher-suites", Text, "", "Comma-separated TLS 1.2 cipher suites; empty enables all"),
-    honoured("cors", Text, "*", "Comma-separated CORS origins allowed to use the HTTP API"),
-    honoured("host-whitelist", Text, "*", "Comma-separated hostnames allowed in HTTP requests without TLS"),
+    honoured("cors", Text, "", "Comma-separated origins of other sites allowed to use the HTTP API, or *"),
+    honoured("host-whitelist", Text, "", "Comma-separated hostnames allowed in HTTP requests without TLS"),
     honoured("tls-min-version", Text, "TLS1.2", "Minimum TLS version: TLS1.2 or TLS1.3"),
     honoured("tls-max-version", Text, "", "Maximum TLS version; empty means TLS1.3"),
 ];

@@ -10,6 +10,8 @@ use futures_util::{SinkExt, StreamExt};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
+use tokio_tungstenite::tungstenite::protocol::frame::{CloseFrame, Frame};
 
 use crate::support::http_client::{self, HttpResponse, post};
 use crate::support::peers::peer_or_skip;
@@ -316,4 +318,31 @@ async fn a_large_event_is_one_websocket_message() {
     let event: Value =
         serde_json::from_str(second.expect("a message").to_text().expect("text")).expect("JSON");
     assert!(event["result"]["events"][0]["kv"]["value"] == value);
+}
+
+/// A message may arrive in fragments of any size, with control frames between them.
+#[tokio::test]
+async fn websocket_fragments_pings_and_closes_are_understood() {
+    let (server, value) = (Server::start(decklog_program(), &[]).await, "QUJD".repeat(25_001));
+    let (mut socket, put) =
+        (websocket(&server, "kv/put").await, json!({"key": "YQ==", "value": value}).to_string());
+    let (first, rest) = put.split_at(4099);
+    let fragment = |text: &str, kind, is_last| {
+        Message::Frame(Frame::message(text.to_owned(), OpCode::Data(kind), is_last))
+    };
+    socket.send(fragment(first, Data::Text, false)).await.expect("sent");
+    socket.send(Message::Ping("ping".into())).await.expect("sent");
+    assert_eq!(socket.next().await.expect("open").expect("a frame"), Message::Pong("ping".into()));
+    socket.send(fragment(rest, Data::Continue, true)).await.expect("sent");
+    assert_eq!(next_response(&mut socket).await["header"]["revision"], "2");
+    assert_eq!(socket.next().await.expect("open").expect("a frame"), Message::Close(None));
+
+    let mut socket = websocket(&server, "kv/range").await;
+    send_text(&mut socket, r#"{"key":"YQ=="}"#).await;
+    assert!(next_response(&mut socket).await["kvs"][0]["value"] == value);
+
+    let mut socket = websocket(&server, "watch").await;
+    let close = Some(CloseFrame { code: CloseCode::Away, reason: "".into() });
+    socket.close(close.clone()).await.expect("sent");
+    assert_eq!(socket.next().await.expect("open").expect("a frame"), Message::Close(close));
 }

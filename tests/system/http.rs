@@ -5,3 +5,4 @@ mod invalid_input;
 mod limits;
 mod metrics;
 mod probe;
+mod web_pages;

@@ -1,8 +1,10 @@
 //! Admits calls to the memory budget. Every open call is charged a fixed amount. A large request is not read until its
 //! memory is available; meanwhile, flow control stops the client from sending the remainder.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use http::Request;
+use http::{Request, Version};
 use http_body::Body;
 use hyper::body::Incoming;
 use tonic::Status;
@@ -19,7 +21,11 @@ const CALL_BYTES: usize = 4 << 10;
 /// An uncompressed request of at most this size is read without acquiring further memory.
 pub const TINY_BYTES: usize = 512;
 /// The approximate number of copies of a large request that are in memory while it passes through the raft log.
-const REQUEST_COPIES: usize = 3;
+pub const REQUEST_COPIES: usize = 3;
+/// The memory that a parsed header uses in addition to its name and value.
+const HEADER_ENTRY_BYTES: usize = 128;
+/// The size of a parsed HTTP/1 request head that the fixed memory of a connection covers.
+const FREE_HEAD_BYTES: usize = 8 << 10;
 /// A transaction with more than this many compares, or operations in one branch, is checked against `--max-txn-ops`
 /// before it is decoded.
 const LONG_TXN_LIST: usize = 1024;
@@ -45,6 +51,22 @@ pub fn open_call(
     header_bytes: usize,
 ) -> Result<Permit, Status> {
     account.take_now(lane, header_bytes + if is_short { CALL_BYTES } else { STREAM_BYTES })
+}
+
+/// Charges the head of a request other than a gRPC call, until the head is dropped. An HTTP/1 connection has one
+/// request at a time, so only a large head counts, whereas an HTTP/2 connection may have any number.
+///
+/// # Errors
+/// If the memory pool for open calls is full.
+pub fn charge_head(request: &mut Request<Incoming>) -> Result<(), Status> {
+    let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
+    let headers = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len());
+    let bytes = target + headers.map(|bytes| HEADER_ENTRY_BYTES + bytes).sum::<usize>();
+    if request.version() == Version::HTTP_2 || bytes > FREE_HEAD_BYTES {
+        let permit = Account::of(request.extensions()).take_now(Lane::Calls, CALL_BYTES + bytes)?;
+        request.extensions_mut().insert(Arc::new(permit));
+    }
+    Ok(())
 }
 
 /// Holds the memory permits for a request until its call has a response.
@@ -82,9 +104,11 @@ pub async fn read_request(
     (body, start): (&mut RequestBody, MessageStart),
     kind: RequestKind,
 ) -> Result<(Bytes, AdmittedRequest), Status> {
-    let mut calls_permit =
-        account.take_now(Lane::Calls, start.length.min(start.received + stream_window_bytes()))?;
-    let mut large = take_if_large(account, start.length).await?;
+    let (mut calls_permit, mut large) = (account.permit(Lane::Calls), body.source().take_permit());
+    if large.is_none() {
+        calls_permit.grow_now(start.length.min(start.received + stream_window_bytes()))?;
+        large = take_if_large(account, start.length).await?;
+    }
     if body.is_compressed() && start.length > TINY_BYTES {
         // Let the thread's other connections run first, because even a short message may decompress to megabytes.
         drop(account.yield_to_others().await);
@@ -102,6 +126,7 @@ pub async fn read_request(
         if size.longest_list > max_ops.max(LONG_TXN_LIST) {
             return Err(ClientError::TooManyOps.into());
         }
+        size.check_depth()?;
         calls_bytes += size.decoded_bytes();
     }
     let large = large.filter(|_| !kind.is_long_lived).map(WritePermit::new);
@@ -130,8 +155,8 @@ pub async fn admit_body(account: &Account, length: usize) -> Result<(Permit, Opt
 
 /// Returns the length of a request's body, capped at `max_bytes`. An unknown length counts as 1 MiB, a typical large
 /// request.
-pub fn body_length(request: &Request<Incoming>, max_bytes: usize) -> usize {
+pub fn body_length(body: &impl Body, max_bytes: usize) -> usize {
     const UNKNOWN_BYTES: usize = 1 << 20;
-    let exact = request.body().size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
+    let exact = body.size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
     exact.unwrap_or(UNKNOWN_BYTES).min(max_bytes)
 }

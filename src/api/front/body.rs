@@ -26,7 +26,7 @@ use crate::wire::{PREFIX_BYTES, Reply};
 pub use call::Call;
 pub use cancellation::{Cancellation, deadline_exceeded};
 pub use compression::{Compressed, Decompressed, ENCODING, decompress, gzip};
-pub use source::{MessageStart, RequestSource};
+pub use source::{ConvertedMessage, MessageStart, RequestSource};
 
 /// Statistics for the gRPC messages whose length prefix ends in one chunk of a body. Sizes exclude the prefix.
 #[derive(Default)]
@@ -127,12 +127,16 @@ impl RequestBody {
     /// Waits for the length prefix of the first message. Reports a length of 0 for an oversized message, which is
     /// rejected when it is read.
     pub async fn start(&mut self) -> MessageStart {
-        let source = match &mut self.inner {
-            RequestMessages::Plain(inner) => inner,
-            RequestMessages::Compressed(inner) => inner.source(),
-        };
+        let source = self.source();
         let start = std::future::poll_fn(|context| source.poll_start(context)).await;
         if start.length > self.max_message_bytes { MessageStart::default() } else { start }
+    }
+
+    pub(super) fn source(&mut self) -> &mut RequestSource {
+        match &mut self.inner {
+            RequestMessages::Plain(inner) => inner,
+            RequestMessages::Compressed(inner) => inner.source(),
+        }
     }
 
     pub fn is_compressed(&self) -> bool {
@@ -158,6 +162,11 @@ impl RequestBody {
         Poll::Ready(None)
     }
 
+    /// Charges the buffer in which a stream collects a message of `bytes`.
+    fn charge(&mut self, bytes: usize) -> Result<(), Status> {
+        self.buffer.as_mut().filter(|_| bytes > SMALL_BYTES).map_or(Ok(()), |permit| permit.grow_now(bytes))
+    }
+
     /// Counts the messages in the next chunk for the metrics, and checks their size and compression flag.
     ///
     /// # Errors
@@ -169,9 +178,7 @@ impl RequestBody {
         if largest > self.max_message_bytes {
             return Err(too_large(largest, self.max_message_bytes));
         }
-        if let Some(permit) = self.buffer.as_mut().filter(|_| largest > SMALL_BYTES) {
-            permit.grow_now(largest)?;
-        }
+        self.charge(largest)?;
         match format {
             0 => Ok(()),
             1 => Err(Status::internal("grpc: compressed flag set with identity or empty encoding")),
@@ -198,7 +205,14 @@ impl Body for RequestBody {
         }
         let frame = match &mut self.inner {
             RequestMessages::Plain(inner) => Pin::new(inner).poll_frame(context),
-            RequestMessages::Compressed(inner) => inner.poll_frame(context),
+            RequestMessages::Compressed(inner) => {
+                // A compressed message is buffered whole before `scan` sees any of it.
+                let (frame, expected_bytes) = (inner.poll_frame(context), inner.expected_bytes());
+                if frame.is_pending() {
+                    self.charge(expected_bytes)?;
+                }
+                frame
+            }
         };
         match frame {
             Poll::Ready(Some(Ok(frame))) => {

@@ -44,6 +44,9 @@ use crate::net::{DetachedSocket, Socket, Stream};
 
 /// The maximum total size of an HTTP/2 request's headers.
 const MAX_HEADER_BYTES: u32 = 256 << 10;
+/// The maximum size of an HTTP/1 request's first line and headers, and of hyper's buffers. A connection keeps its read
+/// buffer while it is idle, so this must be well below the memory that the connection limit allows for each.
+const MAX_HTTP1_HEAD_BYTES: usize = 32 << 10;
 /// The maximum number of headers in an HTTP/1 request. Go has no such limit, but hyper allocates space for this many
 /// headers for each request.
 const MAX_HEADERS: usize = 1000;
@@ -142,22 +145,25 @@ pub async fn serve(
         return Ok(());
     };
     let caller = Arc::new(Caller::of(&stream));
-    let Some((protocol, stream)) = detect_protocol(stream, &mut close_signal).await? else {
+    let Some((protocol, mut stream)) = detect_protocol(stream, &mut close_signal).await? else {
         return Ok(());
     };
     if protocol == DetectedProtocol::Member && serves.peer {
         slot.set_member();
         return Ok(dispatcher.members.receive_messages(stream.into_inner().into()).await?);
     }
-    // Only gRPC client connections may make their thread sleep during long writes. On the thread that serves peers, a
-    // snapshot sent to one member would otherwise delay messages to other members.
-    let stream = batch_writes(stream, serves.grpc);
-    let _registered = dispatcher.connections.add(stream.1.disconnector());
     let is_client = serves.grpc || serves.http == HttpScope::All;
     let account = match is_client {
         true => Account::open(&dispatcher.budget, caller.to_string()),
         false => Account::internal().clone(),
     };
+    if protocol == DetectedProtocol::Http2 && is_client {
+        stream.charge_headers_to(&account);
+    }
+    // Only gRPC client connections may make their thread sleep during long writes. On the thread that serves peers, a
+    // snapshot sent to one member would otherwise delay messages to other members.
+    let stream = batch_writes(stream, serves.grpc);
+    let _registered = dispatcher.connections.add(stream.1.disconnector());
     let handler = move |request| dispatcher.clone().call(request, serves, &caller);
     let handler = (handler, &account);
     if protocol == DetectedProtocol::Http2 {
@@ -283,11 +289,8 @@ async fn serve_http1<S: AsyncRead + AsyncWrite + Cork + Unpin + Send + 'static>(
             host_header_error(&request).map_or_else(|| handler(request), refuse)
         })
     });
-    let mut builder = http1::Builder::new();
-    // A client that has closed its sending side still gets its response, except from calls that wait for other clients
-    // or members.
-    builder.half_close(true).header_read_timeout(None).max_headers(MAX_HEADERS);
-    let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
+    let mut connection =
+        pin!(http1_builder().serve_connection(TokioIo::new(stream), service).with_upgrades());
     tokio::select! {
         biased;
         ended = output.drive(connection.as_mut()) => {
@@ -303,6 +306,19 @@ async fn serve_http1<S: AsyncRead + AsyncWrite + Cork + Unpin + Send + 'static>(
     }
     connection.as_mut().graceful_shutdown();
     output.drive(connection.as_mut()).await
+}
+
+pub(super) fn http1_builder() -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder
+        // A client that has closed its sending side still gets its response, except from calls that wait for other
+        // clients or members.
+        .half_close(true)
+        .header_read_timeout(None)
+        .max_headers(MAX_HEADERS)
+        .max_header_size(MAX_HTTP1_HEAD_BYTES)
+        .max_buf_size(MAX_HTTP1_HEAD_BYTES);
+    builder
 }
 
 /// Returns the error text for a missing, malformed or repeated `Host` header. Go's HTTP server rejects these with the

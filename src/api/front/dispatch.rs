@@ -59,6 +59,7 @@ const CERTIFICATE_REFUSED: &str =
 /// serves them. It is sent as a gRPC status, because a gRPC client cannot show the text of an HTTP error.
 const NO_CLIENT_PORT: &str =
     "decklog: this port does not serve gRPC clients; use a URL from --listen-client-urls";
+const GRPC: &[u8] = b"application/grpc";
 const PEER_SERVICE: &str = "/decklogpeer.Peer/";
 
 impl ListenerServices {
@@ -134,7 +135,13 @@ impl Dispatcher {
         serves: ListenerServices,
         caller: &Arc<Caller>,
     ) -> ResponseFuture {
-        let is_grpc = is_grpc(&request);
+        let grpc_type = grpc_content_type(&request);
+        if let Some(other) =
+            grpc_type.filter(|kind| !matches!(kind.get(GRPC.len()), None | Some(b'+' | b';')))
+        {
+            return Box::pin(std::future::ready(grpc::refuse_content_type(other)));
+        }
+        let is_grpc = grpc_type.is_some();
         if serves.peer && is_grpc && request.uri().path().starts_with(PEER_SERVICE) {
             Box::pin(self.peer(request, caller.clone()))
         } else if serves.peer && is_etcd_route(request.uri().path()) {
@@ -147,32 +154,37 @@ impl Dispatcher {
             let refusal = Status::failed_precondition(NO_CLIENT_PORT).into_http::<tonic::body::Body>();
             Box::pin(std::future::ready(refusal.map(ResponseBody::uncounted)))
         } else {
-            if serves.http == HttpScope::All
-                && !caller.is_secure
-                && let Err(response) = self.http.access.check_host(&request)
-            {
-                self.audit_refusal(&request, caller, "the host is not in --host-whitelist");
-                return Box::pin(std::future::ready(ResponseBody::of_http(*response)));
-            }
-            if serves.http == HttpScope::All
-                && self.serves_ui
-                && let Err(response) = self.http.access.check_origin(&request)
-            {
-                self.audit_refusal(&request, caller, "the origin is not in --cors");
-                return Box::pin(std::future::ready(ResponseBody::of_http(*response)));
-            }
-            let is_call = serves.http == HttpScope::All && request.method() != Method::OPTIONS;
-            let path = request.uri().path();
-            if is_call && self.takes_json && gateway::path_of(path).is_some() {
-                Box::pin(self.json(request, caller.clone()))
-            } else if is_call
-                && path.starts_with("/v2/")
-                && let Some(api) = self.v2.clone()
-            {
-                Box::pin(self.v2(api, request, caller.clone()))
-            } else {
-                Box::pin(self.http(request, serves))
-            }
+            self.call_http(request, serves, caller)
+        }
+    }
+
+    /// Routes a request that is neither a gRPC call nor part of the protocols between members.
+    fn call_http(
+        self: Arc<Self>,
+        mut request: Request<Incoming>,
+        serves: ListenerServices,
+        caller: &Arc<Caller>,
+    ) -> ResponseFuture {
+        if serves.http == HttpScope::All
+            && let Err(refusal) = self.http.access.check(&request, caller)
+        {
+            self.audit_refusal(&request, caller, refusal.reason());
+            return Box::pin(std::future::ready(ResponseBody::of_http(refusal.response())));
+        }
+        if let Err(status) = admission::charge_head(&mut request) {
+            return Box::pin(std::future::ready(gateway::error_response(&status)));
+        }
+        let is_call = serves.http == HttpScope::All && request.method() != Method::OPTIONS;
+        let path = request.uri().path();
+        if is_call && self.takes_json && gateway::path_of(path).is_some() {
+            Box::pin(self.json(request, caller.clone()))
+        } else if is_call
+            && path.starts_with("/v2/")
+            && let Some(api) = self.v2.clone()
+        {
+            Box::pin(self.v2(api, request, caller.clone()))
+        } else {
+            Box::pin(self.http(request, serves))
         }
     }
 
@@ -286,7 +298,7 @@ impl Dispatcher {
         let _guard = self.in_flight.enter();
         let origin = self.http.access.origin(request.headers());
         let client = request.extensions().get::<ClientInput>().cloned();
-        let length = admission::body_length(&request, api.max_body_bytes());
+        let length = admission::body_length(request.body(), api.max_body_bytes());
         let admitted = admission::admit_body(Account::of(request.extensions()), length).await;
         let mut response = match (path(&request), &admitted) {
             (Err(error_response), _) => ResponseBody::of_http(*error_response),
@@ -318,9 +330,9 @@ impl Dispatcher {
     }
 }
 
-fn is_grpc(request: &Request<Incoming>) -> bool {
-    let content_type = request.headers().get(CONTENT_TYPE);
-    request.version() == Version::HTTP_2
-        && request.method() == Method::POST
-        && content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+/// Returns the content type of an HTTP/2 POST request, if it starts with that of gRPC.
+fn grpc_content_type(request: &Request<Incoming>) -> Option<&[u8]> {
+    let content_type = request.headers().get(CONTENT_TYPE)?.as_bytes();
+    let is_post = request.version() == Version::HTTP_2 && request.method() == Method::POST;
+    (is_post && content_type.starts_with(GRPC)).then_some(content_type)
 }

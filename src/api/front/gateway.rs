@@ -14,7 +14,7 @@ use std::sync::LazyLock;
 use std::task::Poll;
 
 use futures_util::future::BoxFuture;
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
@@ -24,13 +24,12 @@ use prost_reflect::{DescriptorPool, MethodDescriptor};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use super::admission::{admit_body, body_length};
 use super::body::{RequestSource, ResponseBody};
 use super::hang_up::ClientInput;
 use super::http::path;
-use crate::base::budget::Account;
+use crate::base::budget::{Account, Lane};
 use crate::wire::DESCRIPTORS;
-use requests::{Input, JsonRequests, framed};
+use requests::{Input, JsonRequests};
 use responses::{JsonLines, JsonResponses};
 
 pub use paths::PATHS;
@@ -81,14 +80,9 @@ impl Gateway {
                 error_response(&Status::unimplemented("Method Not Allowed"))
             }
             Ok(Some(method)) => {
-                let length = if method.is_client_streaming() {
-                    0
-                } else {
-                    body_length(&request, self.max_json_bytes())
-                };
                 let (parts, body) = request.into_parts();
                 let input = body.map_err(Into::into).boxed_unsync();
-                let response = self.call_service(method, (input, length), &parts).await;
+                let response = self.call_service(method, input, &parts).await;
                 response.unwrap_or_else(|status| match method.is_server_streaming() {
                     // Format a streaming call's initial error in the same way as an error that occurs later in its
                     // stream.
@@ -104,12 +98,11 @@ impl Gateway {
     }
 
     /// Makes the gRPC call. A call that may wait indefinitely, such as Lock or Watch, is cancelled if its HTTP/1 client
-    /// disconnects. Over HTTP/2, hyper cancels the call itself. `input` is the request body, and the length for which
-    /// to acquire memory.
+    /// disconnects. Over HTTP/2, hyper cancels the call itself.
     async fn call_service(
         &self,
         method: &MethodDescriptor,
-        input: (Input, usize),
+        input: Input,
         head: &Parts,
     ) -> Result<Response<ResponseBody>, Status> {
         let client = client_to_monitor(method, head);
@@ -124,22 +117,16 @@ impl Gateway {
     async fn respond(
         &self,
         method: &MethodDescriptor,
-        (input, length): (Input, usize),
+        input: Input,
         head: &Parts,
     ) -> Result<Response<ResponseBody>, Status> {
         let account = Account::of(&head.extensions);
-        let requests = |input| JsonRequests::new(input, method.input(), self.max_json_bytes());
+        let mut requests = JsonRequests::new(input, method.input(), self.max_json_bytes(), account);
         let messages = if method.is_client_streaming() {
-            let mut requests = requests(input);
-            RequestSource::Stream(stream::poll_fn(move |context| requests.poll_next(context)).boxed())
+            let messages = stream::poll_fn(move |context| requests.poll_next(context));
+            RequestSource::Stream(messages.map_ok(|message| message.framed).boxed())
         } else {
-            // Acquire memory only for the conversion from JSON. The gRPC call acquires memory for the converted message
-            // itself.
-            let _permits = admit_body(account, length).await?;
-            let mut requests = requests(account.track_request_body(input).boxed_unsync());
-            let first = poll_fn(|context| requests.poll_next(context)).await.transpose()?;
-            // A request without a body is an empty message.
-            RequestSource::Single(Some(first.unwrap_or_else(|| framed(&[]))))
+            RequestSource::Single(Some(Box::new(requests.into_single().await?)))
         };
         let mut call = call(method, messages, &head.headers);
         call.extensions_mut().insert(account.clone());
@@ -148,7 +135,8 @@ impl Gateway {
         if parts.headers.contains_key(Status::GRPC_STATUS) {
             return Err(Status::from_header_map(&parts.headers).unwrap_or_else(|| Status::unknown("")));
         }
-        let mut responses = JsonResponses::new(body, method.output());
+        let lane = if method.is_server_streaming() { Lane::Events } else { Lane::Responses };
+        let mut responses = JsonResponses::new(body, method.output(), account.permit(lane));
         if !method.is_server_streaming() && responses.is_long().await? {
             return Ok(ok_response(ResponseBody::Stream(responses.into_chunks())));
         }
@@ -222,7 +210,7 @@ fn stream_error(status: &Status) -> Value {
     json!({ "error": error })
 }
 
-fn error_response(status: &Status) -> Response<ResponseBody> {
+pub(super) fn error_response(status: &Status) -> Response<ResponseBody> {
     error_response_with(status, &error_json(status))
 }
 

@@ -14,7 +14,10 @@ use tokio::io::{AsyncRead, ReadBuf};
 
 /// The maximum number of bytes to read ahead from an HTTP/1 connection while checking for a disconnect. A disconnect
 /// that follows more unread bytes is not detected.
-const MAX_AHEAD_BYTES: usize = 64 << 10;
+const MAX_AHEAD_BYTES: usize = 31 << 10;
+/// The maximum number of bytes that hyper gets from one read. hyper doubles its buffer whenever a read fills it, and
+/// keeps that buffer while the connection is idle. Reads of this size never fill a buffer of 16 KiB.
+const MAX_READ_BYTES: usize = 15 << 10;
 
 /// The read half of an HTTP/1 connection. hyper reads from one clone, and each request has a clone in its extensions to
 /// detect a disconnect. All clones live in the connection's task, so the lock is never contended.
@@ -57,9 +60,15 @@ impl AsyncRead for ClientInput {
     ) -> Poll<io::Result<()>> {
         let ReadAhead { stream, unread } = &mut *self.0.lock();
         if unread.is_empty() {
-            return stream.as_mut().poll_read(context, buffer);
+            *unread = BytesMut::new();
+            let mut part =
+                ReadBuf::new(buffer.initialize_unfilled_to(buffer.remaining().min(MAX_READ_BYTES)));
+            ready!(stream.as_mut().poll_read(context, &mut part))?;
+            let length = part.filled().len();
+            buffer.advance(length);
+            return Poll::Ready(Ok(()));
         }
-        let length = unread.len().min(buffer.remaining());
+        let length = unread.len().min(buffer.remaining()).min(MAX_READ_BYTES);
         buffer.put_slice(&unread[..length]);
         unread.advance(length);
         Poll::Ready(Ok(()))

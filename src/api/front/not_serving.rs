@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
-use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -17,6 +16,7 @@ use serde_json::json;
 use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
 
+use super::connection::http1_builder;
 use super::dispatch::{HttpScope, ListenerServices};
 use super::end_signal::EndSignal;
 use super::http::{self as pages, HttpEndpoints, HttpResponse, metrics_response, path, plain, text};
@@ -138,8 +138,8 @@ impl NotServing {
         let service = service_fn(|request| async move {
             self.respond(&request, serves, checks_host).await.ok_or("the member is not serving")
         });
-        let mut builder = Builder::new();
-        Ok(builder.keep_alive(false).half_close(true).serve_connection(TokioIo::new(stream), service).await?)
+        let mut builder = http1_builder();
+        Ok(builder.keep_alive(false).serve_connection(TokioIo::new(stream), service).await?)
     }
 
     /// Returns the response to an HTTP/1 request, or `None` to close the connection without responding.

@@ -3,6 +3,7 @@
 
 mod authority;
 mod header_block;
+mod header_memory;
 
 use std::io;
 use std::pin::Pin;
@@ -11,8 +12,10 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::write_batching::Cork;
+use crate::base::budget::Account;
 use crate::cluster::peers;
 use authority::AuthorityFilter;
+use header_memory::HeaderMemory;
 
 /// The first bytes of every HTTP/2 connection.
 const HTTP2_PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -44,10 +47,8 @@ pub async fn detect<T: AsyncRead + Unpin>(mut inner: T) -> io::Result<(DetectedP
             } else {
                 AuthorityFilter::unchecked(read)
             };
-            return Ok((
-                detected,
-                RewoundStream { authority_filter: Some(Box::new(authority_filter)), inner },
-            ));
+            let authority_filter = Some(Box::new(authority_filter));
+            return Ok((detected, RewoundStream { authority_filter, header_memory: None, inner }));
         }
         let mut chunk = [0; 24];
         let wanted = chunk.len() - read.len();
@@ -64,10 +65,16 @@ pub struct RewoundStream<T> {
     /// Buffers the bytes to replay, and removes invalid HTTP/2 `:authority` fields. `None` once all further bytes can
     /// be read directly from `inner`.
     authority_filter: Option<Box<AuthorityFilter>>,
+    header_memory: Option<Box<HeaderMemory>>,
     inner: T,
 }
 
 impl<T> RewoundStream<T> {
+    /// Charges the large header blocks of an HTTP/2 connection to `account`. Call it before the first read.
+    pub(super) fn charge_headers_to(&mut self, account: &Account) {
+        self.header_memory = Some(Box::new(HeaderMemory::new(account)));
+    }
+
     /// Returns the underlying transport, discarding the bytes that protocol detection has consumed.
     pub fn into_inner(self) -> T {
         self.inner
@@ -97,10 +104,17 @@ impl<T: AsyncRead + Unpin> AsyncRead for RewoundStream<T> {
             }
             let begin = buffer.filled().len();
             ready!(Pin::new(&mut this.inner).poll_read(context, buffer))?;
+            if let Some(header_memory) = &mut this.header_memory {
+                header_memory.scan(&buffer.filled()[begin..])?;
+            }
             authority_filter.add(&buffer.filled()[begin..])?;
             buffer.set_filled(begin);
         }
-        Pin::new(&mut this.inner).poll_read(context, buffer)
+        let begin = buffer.filled().len();
+        ready!(Pin::new(&mut this.inner).poll_read(context, buffer))?;
+        Poll::Ready(
+            this.header_memory.as_mut().map_or(Ok(()), |memory| memory.scan(&buffer.filled()[begin..])),
+        )
     }
 }
 

@@ -2,7 +2,9 @@
 //! decoded. A two-byte element can grow a hundredfold when it is decoded.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use tonic::Status;
 
+use crate::api::rpc::MAX_NESTED_TXNS;
 use crate::wire::etcdserverpb::RequestOp;
 
 /// The memory charged per decoded operation, doubled to allow for a vector's spare capacity. A compare needs less.
@@ -20,6 +22,8 @@ pub struct TxnSize {
     /// The length of the outermost transaction's longest list: compares, success operations or failure operations.
     pub longest_list: usize,
     elements: usize,
+    /// The number of levels of transactions within this one.
+    depth: usize,
 }
 
 impl TxnSize {
@@ -33,22 +37,41 @@ impl TxnSize {
         self.elements * ELEMENT_BYTES
     }
 
-    fn with_max_depth(txn: &[u8], depth: usize) -> Self {
-        let (mut lists, mut nested) = ([0; 3], 0);
+    /// Checks the nesting before the transaction is decoded, because the decoder's error for too many levels is a long
+    /// list of field names.
+    ///
+    /// # Errors
+    /// If transactions are nested too deeply.
+    pub fn check_depth(&self) -> Result<(), Status> {
+        if self.depth > MAX_NESTED_TXNS { Err(nested_too_deeply()) } else { Ok(()) }
+    }
+
+    fn with_max_depth(txn: &[u8], max_depth: usize) -> Self {
+        let (mut lists, mut nested, mut depth) = ([0; 3], 0, 0);
         for (number, element) in
             length_delimited_fields(txn).filter(|(number, _)| (COMPARE..=FAILURE).contains(number))
         {
             lists[(number - COMPARE) as usize] += 1;
-            if number != COMPARE && depth > 0 {
+            if number != COMPARE && max_depth > 0 {
                 let txns = length_delimited_fields(element).filter(|(number, _)| *number == NESTED_TXN);
-                nested += txns.map(|(_, txn)| Self::with_max_depth(txn, depth - 1).elements).sum::<usize>();
+                for size in txns.map(|(_, txn)| Self::with_max_depth(txn, max_depth - 1)) {
+                    nested += size.elements;
+                    depth = depth.max(size.depth + 1);
+                }
             }
         }
         Self {
             longest_list: lists.into_iter().max().unwrap_or(0),
             elements: nested + lists.iter().sum::<usize>(),
+            depth,
         }
     }
+}
+
+pub fn nested_too_deeply() -> Status {
+    Status::invalid_argument(format!(
+        "decklog: transactions are nested more than {MAX_NESTED_TXNS} levels deep; flatten the request"
+    ))
 }
 
 /// Iterates over the length-delimited fields of an encoded message, yielding each field's number and content.
@@ -83,7 +106,7 @@ mod tests {
         let inner = TxnRequest { failure: vec![RequestOp::default(); 100], ..TxnRequest::default() };
         let success = vec![RequestOp { request: Some(Request::RequestTxn(inner)) }; 2];
         let txn = TxnRequest { compare: vec![Compare::default(); 3], success, failure: Vec::new() };
-        assert_eq!(TxnSize::of(&txn.encode_to_vec()), TxnSize { longest_list: 3, elements: 205 });
+        assert_eq!(TxnSize::of(&txn.encode_to_vec()), TxnSize { longest_list: 3, elements: 205, depth: 1 });
     }
 
     proptest! {

@@ -76,6 +76,9 @@ struct WriteBatch<S> {
     /// continue writing.
     hit_write_limit: bool,
     is_corked: bool,
+    /// Whether the previous poll of the connection ended with bytes that the socket did not take. The buffer then takes
+    /// no more, because the memory budget covers a response only until it is copied here.
+    is_backed_up: bool,
     /// The number of bytes read in the current poll of the connection.
     read_bytes: usize,
     /// The number of bytes read while writes have been blocked, because the client is not reading.
@@ -109,6 +112,7 @@ pub fn batch_writes<S>(stream: S, may_sleep: bool) -> (BatchedStream<S>, FlushHa
         has_more: false,
         hit_write_limit: false,
         is_corked: false,
+        is_backed_up: false,
         read_bytes: 0,
         blocked_read_bytes: 0,
         wants_to_read: false,
@@ -232,6 +236,7 @@ impl<S: AsyncWrite + Cork + Unpin> WriteBatch<S> {
             Poll::Ready(Ok(())) => Pin::new(&mut self.stream).poll_flush(context),
             unfinished => unfinished,
         };
+        self.is_backed_up = written.is_pending();
         if std::mem::take(&mut self.is_corked) {
             self.stream.cork(false)?;
         }
@@ -270,7 +275,9 @@ impl<S: AsyncWrite + Cork + Unpin> WriteBatch<S> {
     }
 
     fn poll_capacity(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.buffered.len() < MAX_BUFFERED_BYTES {
+        if self.is_backed_up {
+            self.poll_write_rest(context)
+        } else if self.buffered.len() < MAX_BUFFERED_BYTES {
             Poll::Ready(Ok(()))
         } else {
             self.poll_write_out(context)

@@ -17,7 +17,7 @@ pub const GRANT_COST: u64 = 64;
 /// The maximum depth of nested transactions. The protobuf decoder has a recursion limit, and a raft entry nests two
 /// messages deeper than the client's request. Without a stricter limit here, an accepted request could produce an entry
 /// that cannot be decoded, and then no member could start.
-const MAX_NESTED_TXNS: usize = 40;
+pub const MAX_NESTED_TXNS: usize = 40;
 
 /// # Errors
 /// `EmptyKey`, `InvalidSortOption`.

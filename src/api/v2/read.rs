@@ -8,7 +8,7 @@ use super::error::{V2Error, V2Fault};
 use super::node::{KEYS, NodeAction, NodeEvent, NodePath, TreeNode};
 use super::request::NodeGet;
 use super::txn::{after, key_at, range};
-use crate::base::budget::Permit;
+use crate::base::budget::{Permit, SMALL_BYTES};
 use crate::base::memory;
 use crate::client_error::ClientError;
 use crate::wire::etcdserverpb as pb;
@@ -16,9 +16,10 @@ use crate::wire::etcdserverpb as pb;
 const PAGE_KEYS: i64 = 256;
 /// The maximum size of a directory listing, which is held in memory as a whole.
 const MAX_LISTING_BYTES: usize = 256 << 20;
-/// A directory listing that grows beyond this size reserves memory for three times (`COPIES`) the maximum listing size.
-/// That covers its nodes and their JSON text, whose buffer grows by doubling.
-const MAX_SHORT_BYTES: usize = 256 << 10;
+/// The maximum size of a page of a listing, unless it has only one key.
+const MAX_PAGE_BYTES: usize = 1 << 20;
+/// A read reserves this many times the size of its nodes. That covers the nodes and their JSON text, whose buffer grows
+/// by doubling.
 const COPIES: usize = 3;
 
 /// The result of walking from the root to a path.
@@ -68,6 +69,11 @@ impl V2Api {
         Ok((Lookup::Found(reached), read.index))
     }
 
+    /// Returns the size of the file at `path` from the index, or 0 if there is none.
+    pub(super) fn file_bytes(&self, path: &NodePath) -> usize {
+        self.kv.reader.snapshot().pair_bytes(&path.file_key()).unwrap_or(0)
+    }
+
     pub(super) async fn get(
         &self,
         user: &V2User,
@@ -80,6 +86,10 @@ impl V2Api {
             self.barrier().await?;
         }
         loop {
+            let bytes = self.file_bytes(path);
+            if bytes > SMALL_BYTES {
+                permit.resize(COPIES * bytes).await?;
+            }
             let (found, index) = self.look_up(user, path, 0).await?;
             let mut node = found.node(index)?;
             permissions.check(node.dir)?;
@@ -108,8 +118,15 @@ impl V2Api {
             node.key.is_visible_in(path) && (get.is_recursive || node.key.depth() == path.depth() + 1)
         };
         loop {
-            let page = pb::RangeRequest { limit: PAGE_KEYS, revision, ..range((from, end.clone())) };
-            let page = self.read(user, [page]).await?;
+            let (page, page_bytes) = self.page(pb::RangeRequest { revision, ..range((from, end.clone())) });
+            let needed = COPIES * max_bytes.min(bytes + page_bytes);
+            if needed > permit.bytes().max(SMALL_BYTES) && !permit.try_resize(needed) {
+                // A waiting permit covers nothing, so free the nodes, and start over with room to grow.
+                (from, nodes, bytes) = (after(&dir_key), Vec::new(), 0);
+                permit.resize((2 * needed).min(COPIES * max_bytes)).await?;
+                continue;
+            }
+            let (limit, page) = (page.limit as usize, self.read(user, [page]).await?);
             for pair in &page.pairs {
                 if let Some(node) = TreeNode::of(pair).filter(is_listed) {
                     bytes += size_of::<TreeNode>() + pair.key.len() + pair.value.len();
@@ -119,10 +136,7 @@ impl V2Api {
             if bytes > max_bytes {
                 return Err(V2Fault::InvalidField.of(format!("the listing is larger than {max_bytes} bytes")));
             }
-            let Some(last) = page.pairs.get(PAGE_KEYS as usize - 1) else { return Ok(nodes) };
-            if bytes > MAX_SHORT_BYTES {
-                permit.resize(COPIES * max_bytes).await?;
-            }
+            let Some(last) = page.pairs.get(limit - 1) else { return Ok(nodes) };
             from = match last.key[dir_key.len()..].iter().position(|byte| *byte == b'/') {
                 // The page ended inside a subdirectory. The listing is not recursive, so skip the rest of that
                 // subdirectory.
@@ -131,7 +145,21 @@ impl V2Api {
                 }
                 _ => after(&last.key),
             };
+            drop(page);
             tokio::task::yield_now().await;
+        }
+    }
+
+    /// Limits a range to the keys of one page, and returns it with the size of its pairs.
+    fn page(&self, range: pb::RangeRequest) -> (pb::RangeRequest, usize) {
+        let (snapshot, mut page) =
+            (self.kv.reader.snapshot(), pb::RangeRequest { limit: PAGE_KEYS, ..range });
+        loop {
+            let bytes = snapshot.range_bytes(&page);
+            if bytes <= MAX_PAGE_BYTES || page.limit == 1 {
+                return (page, bytes);
+            }
+            page.limit /= 2;
         }
     }
 }

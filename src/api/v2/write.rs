@@ -11,6 +11,7 @@ use super::node::{KEYS, NodeAction, NodeEvent, NodePath, StoredNode, TreeNode, n
 use super::read::Lookup;
 use super::request::NodeChange;
 use super::txn::{TxnResult, after, delete, exists, is_absent, modified_at, modified_before, put, range};
+use crate::base::budget::{Lane, SMALL_BYTES};
 use crate::base::ids::LeaseId;
 use crate::client_error::ClientError;
 use crate::wire::etcdserverpb as pb;
@@ -63,6 +64,12 @@ impl V2Api {
         change: &NodeChange,
     ) -> Result<Option<NodeEvent>, V2Error> {
         self.barrier().await?;
+        // The response repeats the old and the new value, so wait until such a response fits. The memory is not kept,
+        // because the write may have to wait for pools that come earlier in the order.
+        let response_bytes = self.file_bytes(path) + change.value.len();
+        if response_bytes > SMALL_BYTES {
+            drop(user.account.take(Lane::Responses, response_bytes).await?);
+        }
         let next_index = self.kv.reader.revision().0 + 1;
         let path = if change.is_in_order {
             NodePath::parse(&format!("{path}/{next_index:020}"))?

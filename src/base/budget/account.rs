@@ -238,11 +238,9 @@ impl Account {
         &self,
         body: B,
     ) -> impl Body<Data = Bytes, Error = B::Error> + use<B> {
-        let mut transfer = self.start_transfer(Lane::Requests);
+        let transfer = self.start_transfer(Lane::Requests);
         body.map_frame(move |frame| {
-            if frame.data_ref().is_some_and(|data| data.len() >= MIN_PROGRESS_BYTES) {
-                transfer = transfer.0.start_transfer(Lane::Requests);
-            }
+            transfer.record_received(frame.data_ref().map_or(0, Bytes::len));
             frame
         })
     }
@@ -277,6 +275,15 @@ impl Account {
 impl Drop for AccountState {
     fn drop(&mut self) {
         self.budget.accounts.lock().remove(&self.number);
+    }
+}
+
+impl ClientTransfer {
+    /// Records that the client has sent `bytes` more of a request, which shows that it has not stalled.
+    pub fn record_received(&self, bytes: usize) {
+        if bytes >= MIN_PROGRESS_BYTES {
+            self.0.0.lanes[self.1 as usize].done_transfers.fetch_add(1, Ordering::Relaxed);
+        }
     }
 }
 

@@ -29,6 +29,10 @@ impl Permit {
         Self { account, lane, bytes: 0, from_main: 0, from_reserve: 0 }
     }
 
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Changes the permit's size if that is possible without waiting. Returns whether it was.
     pub fn try_resize(&mut self, bytes: usize) -> bool {
         if bytes <= self.bytes {

@@ -41,7 +41,7 @@ impl Stages {
             alarms: self.tables.alarms.clone(),
             metrics: self.metrics.clone(),
             sample,
-            access: HttpAccess::new(&config.listen.origins, &config.listen.hosts),
+            access: HttpAccess::new(config),
         };
         let peer = PeerService {
             peers: self.peers.clone(),

@@ -259,7 +259,7 @@ class Access(PageTest):
         self.assertIsNone(member.get("planted"))
         for origin in (member.url, "https://friend.example"):
             self.assertEqual(fetch(f"{member.url}/v3/kv/txn", PUT, {"origin": origin}).status, 200)
-        self.assertEqual(fetch(f"{other.url}/v3/kv/txn", PUT, {"origin": "http://other.example"}).status, 200)
+        self.assertEqual(fetch(f"{other.url}/v3/kv/txn", PUT, {"origin": "http://other.example"}).status, 403)
 
     def test_files_need_the_flag_and_have_a_policy(self) -> None:
         probes = f"http://127.0.0.1:{free_port()}"

@@ -5,7 +5,9 @@
 //!
 //! `DECKLOG_FLOODS` selects the floods whose names contain its value. `benches/compare --floods` measures latencies.
 
+mod connections;
 mod floods;
+mod http_requests;
 mod quiet;
 mod stalled;
 mod waits;
@@ -42,7 +44,8 @@ fn scrape(cluster: &Cluster, member: usize) -> Scrape {
 }
 
 async fn start(size: usize) -> Cluster {
-    let options = Options::with_flags(&["--quota-backend-bytes=8000000000", "--bcrypt-cost=4"]);
+    let options =
+        Options::with_flags(&["--quota-backend-bytes=8000000000", "--bcrypt-cost=4", "--enable-v2"]);
     Cluster::start_customized(size, options, |_, launch| limited::limit(launch)).await
 }
 

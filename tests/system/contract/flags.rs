@@ -18,7 +18,8 @@ use crate::support::server::decklog_program;
 use sample::Sample;
 
 /// Defaults that differ from etcd's on purpose.
-const DECKLOG_DEFAULTS: [(&str, &str); 1] = [("data-dir", "${name}.decklog")];
+const DECKLOG_DEFAULTS: [(&str, &str); 3] =
+    [("data-dir", "${name}.decklog"), ("cors", ""), ("host-whitelist", "")];
 
 /// Flags that etcd does not have.
 const DECKLOG_FLAGS: &[(&str, &str)] = &[

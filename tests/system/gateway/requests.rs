@@ -1,5 +1,8 @@
 //! Tests the error messages and the memory use of unusual JSON requests.
 
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::request_op::Request;
+use decklog::wire::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 use serde_json::{Value, json};
 
 use super::status_and_error;
@@ -42,14 +45,6 @@ async fn unclean_paths_are_redirected() {
     }
 }
 
-/// The highest memory use of the server so far, in bytes.
-fn peak_memory(server: &Server) -> usize {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", server.process.id()));
-    let status = status.expect("the server runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
-    line.expect("Linux reports the peak").trim().parse::<usize>().expect("it is a number") << 10
-}
-
 #[tokio::test]
 async fn long_requests_take_little_memory() {
     let server = Server::start(decklog_program(), &[]).await;
@@ -60,10 +55,29 @@ async fn long_requests_take_little_memory() {
         serde_json::from_str(&post(port, "/v3/kv/range", r#"{"key":"YQ=="}"#).body).expect("JSON");
     assert!(found["kvs"][0]["value"] == value, "the value has changed");
 
-    let before = peak_memory(&server);
+    let before = server.peak_memory();
     let body = format!(r#"{{"success":[{}{{}}]}}"#, "{},".repeat(1_300_000));
     let (_, error) = status_and_error(&post(port, "/v3/kv/txn", &body));
     assert!(error.contains("larger than max"), "{error}");
-    let used = peak_memory(&server) - before;
+    let used = server.peak_memory() - before;
     assert!(used < 15 * body.len(), "{used} bytes for a request of {}", body.len());
+}
+
+#[tokio::test]
+async fn deep_transactions_get_an_error_that_names_the_limit() {
+    const ERROR: &str = "decklog: transactions are nested more than 40 levels deep; flatten the request";
+    let server = Server::start(decklog_program(), &[]).await;
+    let wrap =
+        |request| TxnRequest { success: vec![RequestOp { request: Some(request) }], ..Default::default() };
+    for depth in [40, 41, 45, 50, 127] {
+        let put = wrap(Request::RequestPut(PutRequest { key: "a".into(), ..Default::default() }));
+        let txn = (0..depth).fold(put, |txn, _| wrap(Request::RequestTxn(txn)));
+        let grpc = KvClient::new(server.channel.clone()).txn(txn).await.err();
+        assert_eq!(grpc.as_ref().map(tonic::Status::message), (depth > 40).then_some(ERROR), "{depth}");
+
+        let (open, close) = (r#"{"success":[{"request_txn":"#.repeat(depth), "}]}".repeat(depth));
+        let body = format!(r#"{open}{{"success":[{{"request_put":{{"key":"YQ=="}}}}]}}{close}"#);
+        let (status, error) = status_and_error(&post(server.launch.client_port, "/v3/kv/txn", &body));
+        assert_eq!((status, error.as_str()), if depth > 40 { (400, ERROR) } else { (200, "") }, "{depth}");
+    }
 }

@@ -1,6 +1,8 @@
 //! Tests the request size limits. A request above `--max-request-bytes` gets etcd's error, and a request more than 512
 //! KiB above it gets gRPC's error.
 
+use std::io::{Read, Write};
+
 use bytes::Bytes;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::watch_client::WatchClient;
@@ -8,6 +10,8 @@ use decklog::wire::etcdserverpb::watch_request::RequestUnion;
 use decklog::wire::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest};
 use tonic::{Code, Status};
 
+use crate::calls::raw_client::{PUT, plain};
+use crate::support::http_client;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 
@@ -65,5 +69,46 @@ async fn a_raised_limit_also_applies_to_streams() {
         let response = opened.expect("the stream opens").into_inner().message().await;
         let response = response.expect("the request is accepted").expect("the stream stays open");
         assert!(response.created && !response.canceled, "{response:?}");
+    }
+}
+
+/// A login proxy adds large cookies.
+#[tokio::test]
+async fn http1_headers_may_have_32_kib() {
+    let server = Server::start(decklog_program(), &[]).await;
+    for (bytes, end, expected) in [(24 << 10, "\r\n\r\n", "200"), (32 << 10, "", "431")] {
+        let (mut stream, mut status) = (http_client::connect(server.launch.client_port), [0; 12]);
+        let request = format!("GET /version HTTP/1.1\r\nHost: a\r\nCookie: {}{end}", "c".repeat(bytes));
+        stream.write_all(request.as_bytes()).expect("the request is sent");
+        stream.read_exact(&mut status).expect("the server answers");
+        assert_eq!(String::from_utf8_lossy(&status), format!("HTTP/1.1 {expected}"));
+    }
+}
+
+#[tokio::test]
+async fn only_content_types_of_grpc_are_executed() {
+    let etcd = peer_or_skip("only_content_types_of_grpc_are_executed", "etcd");
+    for binary in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
+        let server = Server::start(&binary, &[]).await;
+        let port = server.launch.client_port;
+        for (kind, expected) in [("-web+proto", 415), ("-web", 415), ("+proto", 200), (";charset=utf-8", 200)]
+        {
+            let socket =
+                tokio::net::TcpStream::connect(("127.0.0.1", port)).await.expect("the server listens");
+            let (client, connection) = h2::client::handshake(socket).await.expect("the server speaks HTTP/2");
+            tokio::spawn(connection);
+            let request = http::Request::post(format!("http://127.0.0.1:{port}{PUT}"));
+            let request = request.header("content-type", format!("application/grpc{kind}")).body(());
+            let mut client = client.ready().await.expect("the connection is open");
+            let (response, mut body) = client.send_request(request.expect("a request"), false).expect("sent");
+            body.send_data(plain(&PutRequest { key: "k".into(), ..Default::default() }), true).expect("sent");
+            assert_eq!(
+                response.await.expect("a response").status(),
+                expected,
+                "{}: {kind}",
+                binary.display()
+            );
+        }
+        assert_eq!(put(&server, 1).await, Ok(4), "{}: two earlier puts were executed", binary.display());
     }
 }

@@ -135,6 +135,14 @@ impl Server {
         launch
     }
 
+    /// The highest memory use of the server so far, in bytes.
+    pub fn peak_memory(&self) -> usize {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id()));
+        let status = status.expect("the server runs");
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
+        line.expect("the server runs").trim().parse::<usize>().expect("it is a number") << 10
+    }
+
     /// The value of a metric. `name` includes the labels, as in `/metrics`.
     pub fn metric(&self, name: &str) -> f64 {
         let text = http_client::get(self.launch.client_port, "/metrics").body;

@@ -70,6 +70,11 @@ impl Decompressed {
         Self { inner, messages: Messages::default(), max_message_bytes }
     }
 
+    /// Returns the length of the message that is being received, or 0 between messages.
+    pub(super) fn expected_bytes(&self) -> usize {
+        self.messages.next().map_or(0, |(_, length)| length)
+    }
+
     pub(super) fn source(&mut self) -> &mut RequestSource {
         &mut self.inner
     }
@@ -87,6 +92,10 @@ impl Decompressed {
                     flag => Ok(framed(flag, &message)),
                 };
                 return Poll::Ready(Some(plain.map(Frame::data).map_err(Into::into)));
+            }
+            if self.messages.0.is_empty() {
+                // Free the buffer, because a stream would otherwise keep the memory of its largest request.
+                self.messages = Messages::default();
             }
             match ready!(Pin::new(&mut self.inner).poll_frame(context)) {
                 Some(Ok(frame)) => match frame.into_data() {

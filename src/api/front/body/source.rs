@@ -10,16 +10,26 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tonic::Status;
 
+use crate::base::budget::Permit;
 use crate::wire::PREFIX_BYTES;
 
 /// The origin of a request's body.
 pub enum RequestSource {
     /// A gRPC client's request body, and the bytes that `poll_start` has already read from it.
     Client(Incoming, Bytes),
-    /// One length-prefixed message from the JSON gateway.
-    Single(Option<Bytes>),
+    /// One message from the JSON gateway, until it has been read.
+    Single(Option<Box<ConvertedMessage>>),
     /// A stream of length-prefixed messages from the JSON gateway.
     Stream(BoxStream<'static, Result<Bytes, Status>>),
+}
+
+/// A request that the JSON gateway has converted.
+pub struct ConvertedMessage {
+    /// The length-prefixed message.
+    pub(crate) framed: Bytes,
+    /// The memory that a large request has waited for. Its call keeps it, instead of waiting a second time while the
+    /// message is already in memory.
+    pub(crate) permit: Option<Permit>,
 }
 
 /// The size of a request's first message, which is known before the message is read.
@@ -34,6 +44,14 @@ pub struct MessageStart {
 impl RequestSource {
     pub fn client(body: Incoming) -> Self {
         Self::Client(body, Bytes::new())
+    }
+
+    /// Takes the memory permit of a large request from the JSON gateway.
+    pub(crate) fn take_permit(&mut self) -> Option<Permit> {
+        match self {
+            Self::Single(Some(message)) => message.permit.take(),
+            _ => None,
+        }
     }
 
     /// Waits for the length prefix of the first message. Reports a length of 0 if the body ends before the prefix is
@@ -54,7 +72,7 @@ impl RequestSource {
                 }
                 &first[..]
             }
-            Self::Single(message) => message.as_deref().unwrap_or_default(),
+            Self::Single(message) => message.as_ref().map_or(&[][..], |message| &message.framed[..]),
             Self::Stream(_) => &[],
         };
         let length =
@@ -76,7 +94,9 @@ impl Body for RequestSource {
                 Pin::new(incoming).poll_frame(context).map_err(Into::into)
             }
             Self::Client(_, first) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(first))))),
-            Self::Single(message) => Poll::Ready(message.take().map(|message| Ok(Frame::data(message)))),
+            Self::Single(message) => {
+                Poll::Ready(message.take().map(|message| Ok(Frame::data(message.framed))))
+            }
             Self::Stream(messages) => {
                 messages.poll_next_unpin(context).map(|next| next.map(|next| Ok(Frame::data(next?))))
             }

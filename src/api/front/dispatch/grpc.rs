@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use http::header::AUTHORIZATION;
-use http::{Extensions, HeaderMap, HeaderValue, Request, Response};
+use http::{Extensions, HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body_util::Full;
 use tonic::Status;
 
@@ -25,6 +25,7 @@ use crate::api::front::body::{
 use crate::api::front::end_signal::EndSignal;
 use crate::api::front::handlers::{self, Effect, RpcHandler, RpcRow, Services, StreamHandler};
 use crate::api::front::in_flight::InFlight;
+use crate::api::front::txn_size::TxnSize;
 use crate::api::front::unary_calls::{Handler, Message, take_message};
 use crate::api::rpc::{CallContext, Caller};
 use crate::base::budget::{Account, Lane};
@@ -165,7 +166,11 @@ impl Dispatcher {
         let receiving = CallPhase::Receive.enter();
         let start = body.start().await;
         let (message, admitted) = if start.length <= TINY_BYTES && !body.is_compressed() {
-            (take_message(body).await?, None)
+            let message = take_message(body).await?;
+            if matches!(row.effect, Effect::DependsOnTxn) {
+                TxnSize::of(&message).check_depth()?;
+            }
+            (message, None)
         } else {
             let (message, admitted) = Box::pin(self.admit(row, &extensions, (body, start))).await?;
             (message, Some(admitted))
@@ -260,6 +265,12 @@ fn fail(call: Call, mut refusal: CallRefusal, is_old_client: bool) -> Response<R
     }
     call.ended_with(refusal.status.code());
     refuse(refusal)
+}
+
+/// Returns the same error as grpc-go for a content type that only resembles gRPC's, such as that of gRPC-Web.
+pub(super) fn refuse_content_type(content_type: &[u8]) -> Response<ResponseBody> {
+    let text = format!("invalid gRPC request content-type {:?}", String::from_utf8_lossy(content_type));
+    refuse(CallRefusal { status: Status::invalid_argument(text), http: StatusCode::UNSUPPORTED_MEDIA_TYPE })
 }
 
 fn refuse(CallRefusal { status, http }: CallRefusal) -> Response<ResponseBody> {

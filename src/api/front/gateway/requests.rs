@@ -1,10 +1,15 @@
 //! Converts a call's JSON requests to gRPC messages. The input is a sequence of JSON objects that arrives in chunks of
 //! any size.
+//!
+//! A JSON object does not announce its length, so memory is acquired as it grows. A large one waits once, for enough
+//! memory to finish, because requests that waited repeatedly could block each other forever.
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use http_body::Body;
 use http_body_util::combinators::UnsyncBoxBody;
 use prost_reflect::MessageDescriptor;
@@ -13,7 +18,14 @@ use tonic::Status;
 
 use super::encoding::encode;
 use super::responses::SHORT_BYTES;
+use crate::api::front::admission::{REQUEST_COPIES, admit_body, body_length};
+use crate::api::front::body::ConvertedMessage;
+use crate::api::front::txn_size::nested_too_deeply;
+use crate::base::budget::{Account, ClientTransfer, Lane, Permit, SMALL_BYTES};
 use crate::wire::put_prefix;
+
+/// The part of a message that the fixed memory of a call covers. Lease renewals fit, so they never depend on the pools.
+const FREE_BYTES: usize = 4 << 10;
 
 /// The JSON bytes from the client, sent in an HTTP request body or over a websocket.
 pub type Input = UnsyncBoxBody<Bytes, Box<dyn std::error::Error + Send + Sync>>;
@@ -23,28 +35,56 @@ pub struct JsonRequests {
     buffer: BytesMut,
     scan: Scan,
     has_ended: bool,
+    account: Account,
+    /// Covers `buffer`, unless its message has a permit for large requests.
+    small: Permit,
+    large: LargeMemory,
     /// The conversion of a long message that is running on a blocking thread.
-    converting: Option<JoinHandle<Result<Bytes, Status>>>,
+    converting: Option<JoinHandle<Result<ConvertedMessage, Status>>>,
     descriptor: MessageDescriptor,
     max_bytes: usize,
 }
 
+/// The current message's memory from the pool for large requests.
+enum LargeMemory {
+    None,
+    Waiting(BoxFuture<'static, Result<Option<Permit>, Status>>),
+    /// The memory is reserved. A client that stalls now may be disconnected.
+    Held {
+        permit: Permit,
+        transfer: ClientTransfer,
+    },
+}
+
 impl JsonRequests {
     /// Creates a reader for messages of the type `descriptor`. No JSON object may be longer than `max_bytes`.
-    pub fn new(input: Input, descriptor: MessageDescriptor, max_bytes: usize) -> Self {
+    pub fn new(input: Input, descriptor: MessageDescriptor, max_bytes: usize, account: &Account) -> Self {
         Self {
             input,
             buffer: BytesMut::new(),
             scan: Scan::default(),
             has_ended: false,
+            account: account.clone(),
+            small: account.permit(Lane::Calls),
+            large: LargeMemory::None,
             converting: None,
             descriptor,
             max_bytes,
         }
     }
 
-    /// Returns the next request as a length-prefixed gRPC message, or `None` at the end of the input.
-    pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+    /// Reads the only request of a call. An empty input is an empty message.
+    pub async fn into_single(mut self) -> Result<ConvertedMessage, Status> {
+        // If the request is known to be large, wait before reading any of it.
+        if self.input.size_hint().lower() > SMALL_BYTES as u64 {
+            self.start_waiting();
+        }
+        let first = poll_fn(|context| self.poll_next(context)).await;
+        first.unwrap_or_else(|| Ok(ConvertedMessage { framed: framed(&[]), permit: None }))
+    }
+
+    /// Returns the next request, or `None` at the end of the input.
+    pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<ConvertedMessage, Status>>> {
         if let Some(converting) = &mut self.converting {
             let message = ready!(Pin::new(converting).poll(context));
             self.converting = None;
@@ -70,32 +110,97 @@ impl JsonRequests {
                 let text = format!("the JSON message is larger than {} bytes", self.max_bytes);
                 return Poll::Ready(Some(Err(Status::invalid_argument(text))));
             }
-            match ready!(Pin::new(&mut self.input).poll_frame(context)) {
-                Some(Ok(frame)) => self.buffer.extend_from_slice(frame.data_ref().unwrap_or(&Bytes::new())),
-                Some(Err(error)) => {
-                    return Poll::Ready(Some(Err(Status::invalid_argument(error.to_string()))));
-                }
+            ready!(self.poll_memory(context))?;
+            let frame = ready!(Pin::new(&mut self.input).poll_frame(context)).transpose();
+            match frame.map_err(|error| Status::invalid_argument(error.to_string()))? {
+                Some(frame) => self.append(&frame.into_data().unwrap_or_default()),
                 None => self.has_ended = true,
             }
         }
     }
 
-    /// Converts the first `end` bytes of the buffer from JSON to a gRPC message.
-    fn poll_message(&mut self, end: usize, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        let (text, descriptor) = (self.buffer.split_to(end), self.descriptor.clone());
-        let convert = move || match encode(&descriptor, &text) {
-            Ok(message) => Ok(framed(&message)),
-            Err(error) => Err(Status::invalid_argument(error.to_string())),
-        };
-        if end <= SHORT_BYTES {
-            return Poll::Ready(Some(convert()));
+    /// Acquires the memory for the unfinished message in the buffer, before more of it is read.
+    fn poll_memory(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        if self.buffer.is_empty() {
+            // Free the buffer. A stream may last for months, and would otherwise keep the memory of its largest request.
+            self.buffer = BytesMut::new();
+            self.small.overdraw(0);
         }
-        self.converting = Some(spawn_blocking(convert));
+        if matches!(self.large, LargeMemory::None) && self.buffer.len() > FREE_BYTES {
+            self.small.grow_now(self.buffer.capacity())?;
+            if self.buffer.len() > SMALL_BYTES {
+                self.start_waiting();
+            }
+        }
+        if let LargeMemory::Waiting(waiting) = &mut self.large {
+            let admitted = ready!(waiting.as_mut().poll(context));
+            self.large = LargeMemory::None;
+            if let Some(permit) = admitted? {
+                self.large =
+                    LargeMemory::Held { permit, transfer: self.account.start_transfer(Lane::Requests) };
+                self.small.overdraw(0);
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn start_waiting(&mut self) {
+        let (account, length) =
+            (self.account.clone(), self.buffer.len() + body_length(&self.input, self.max_bytes));
+        self.large = LargeMemory::Waiting(Box::pin(async move { Ok(admit_body(&account, length).await?.1) }));
+    }
+
+    fn append(&mut self, data: &[u8]) {
+        self.buffer.extend_from_slice(data);
+        if let LargeMemory::Held { permit, transfer } = &mut self.large {
+            transfer.record_received(data.len());
+            // A message of unknown length may outgrow its permit. Later requests then wait longer.
+            permit.overdraw(permit.bytes().max(REQUEST_COPIES * self.buffer.len()));
+        }
+    }
+
+    /// Converts the first `end` bytes of the buffer from JSON to a gRPC message.
+    fn poll_message(
+        &mut self,
+        end: usize,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<ConvertedMessage, Status>>> {
+        let (text, descriptor) = (self.buffer.split_to(end), self.descriptor.clone());
+        let permit = match std::mem::replace(&mut self.large, LargeMemory::None) {
+            LargeMemory::Held { permit, .. } => Some(permit),
+            LargeMemory::None | LargeMemory::Waiting(_) => None,
+        };
+        if permit.is_some() {
+            // Copy the start of the next message, which would otherwise keep the large buffer allocated.
+            self.buffer = BytesMut::from(&self.buffer[..]);
+        }
+        if end <= SHORT_BYTES {
+            return Poll::Ready(Some(convert(&descriptor, text, permit)));
+        }
+        self.converting = Some(spawn_blocking(move || convert(&descriptor, text, permit)));
         self.poll_next(context)
     }
 }
 
-pub fn framed(message: &[u8]) -> Bytes {
+/// Converts one JSON object, and adjusts its permit to the size of the result.
+fn convert(
+    descriptor: &MessageDescriptor,
+    text: BytesMut,
+    mut permit: Option<Permit>,
+) -> Result<ConvertedMessage, Status> {
+    let message = encode(descriptor, &text).map_err(|error| match error.to_string() {
+        // Only transactions can be nested without end. serde identifies this error only in its text.
+        text if text.contains("recursion limit exceeded") => nested_too_deeply(),
+        text => Status::invalid_argument(text),
+    })?;
+    drop(text);
+    if let Some(permit) = &mut permit {
+        permit.overdraw(REQUEST_COPIES * message.len());
+    }
+    Ok(ConvertedMessage { framed: framed(&message), permit })
+}
+
+fn framed(message: &[u8]) -> Bytes {
     let mut framed = BytesMut::with_capacity(message.len() + 5);
     put_prefix(u32::try_from(message.len()).unwrap_or(u32::MAX), &mut framed);
     framed.put_slice(message);
@@ -157,12 +262,12 @@ mod tests {
             .boxed_unsync();
         let pool = DescriptorPool::decode(DESCRIPTORS).expect("descriptors come from the build");
         let descriptor = pool.get_message_by_name("etcdserverpb.PutRequest").expect("message type exists");
-        let mut requests = JsonRequests::new(input, descriptor, 1000);
+        let mut requests = JsonRequests::new(input, descriptor, 1000, Account::internal());
         let mut context = Context::from_waker(std::task::Waker::noop());
         let mut found = Vec::new();
         while let Poll::Ready(Some(next)) = requests.poll_next(&mut context) {
             let failed = next.is_err();
-            found.push(next.map_err(|status| status.message().to_owned()));
+            found.push(next.map(|message| message.framed).map_err(|status| status.message().to_owned()));
             if failed {
                 break;
             }

@@ -16,6 +16,7 @@ use super::long_response::LongResponse;
 use super::stream_error;
 use crate::api::front::body::ResponseBody;
 use crate::api::front::hang_up::ClientInput;
+use crate::base::budget::Permit;
 use crate::wire::PREFIX_BYTES;
 
 /// The size up to which the gateway converts a message in one step on the connection's thread. Longer requests are
@@ -25,12 +26,14 @@ pub(super) const SHORT_BYTES: usize = 64 << 10;
 pub struct JsonResponses {
     body: ResponseBody,
     buffer: BytesMut,
+    /// Covers `buffer`, because the call releases the memory of a response once it has been copied there.
+    permit: Permit,
     descriptor: MessageDescriptor,
 }
 
 impl JsonResponses {
-    pub fn new(body: ResponseBody, descriptor: MessageDescriptor) -> Self {
-        Self { body, buffer: BytesMut::new(), descriptor }
+    pub fn new(body: ResponseBody, descriptor: MessageDescriptor, permit: Permit) -> Self {
+        Self { body, buffer: BytesMut::new(), permit, descriptor }
     }
 
     /// Returns the next response message as JSON.
@@ -95,6 +98,7 @@ impl JsonResponses {
             // Free the buffer. A watch may last for months, and would otherwise keep the memory of its largest
             // response.
             self.buffer = BytesMut::new();
+            self.permit.overdraw(0);
         }
         let frame = match ready!(Pin::new(&mut self.body).poll_frame(context)) {
             Some(Ok(frame)) => frame,
@@ -104,6 +108,7 @@ impl JsonResponses {
         Poll::Ready(match frame.into_data() {
             Ok(data) => {
                 self.buffer.extend_from_slice(&data);
+                self.permit.overdraw(self.buffer.len());
                 Ok(())
             }
             Err(frame) => {
@@ -182,6 +187,7 @@ mod tests {
     use std::task::Waker;
 
     use super::*;
+    use crate::base::budget::{Account, Lane};
 
     #[test]
     fn a_waiting_stream_keeps_no_buffer() {
@@ -191,7 +197,8 @@ mod tests {
             stream::pending(),
         )));
         let descriptor = prost_reflect::DescriptorPool::global().get_message_by_name("google.protobuf.Empty");
-        let mut responses = JsonResponses::new(body, descriptor.expect("a well-known type"));
+        let permit = Account::internal().permit(Lane::Events);
+        let mut responses = JsonResponses::new(body, descriptor.expect("a well-known type"), permit);
         let context = &mut Context::from_waker(Waker::noop());
         let Poll::Ready(Ok(message)) = responses.poll_next(context) else {
             panic!("the message is complete")

@@ -1,10 +1,12 @@
 //! Runs a JSON gateway call over a websocket, for browsers. Each websocket message from the client is a request, and
 //! each message to the client is a response.
 
+mod frames;
+
+use std::io;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use futures_util::{SinkExt, StreamExt};
+use futures_util::StreamExt;
 use http::header::{
     AUTHORIZATION, CONNECTION, HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
     UPGRADE,
@@ -14,26 +16,22 @@ use http::{HeaderMap, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Incoming;
-use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use prost_reflect::MethodDescriptor;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::protocol::frame::Frame as WebSocketFrame;
-use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
-use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
 use super::Gateway;
 use super::requests::Input;
 use crate::api::front::body::ResponseBody;
 use crate::base::budget::{Account, Lane};
+use frames::{FrameReader, FrameWriter};
 
-/// The maximum number of received requests that wait for the call to read them.
-const MAX_QUEUED_REQUESTS: usize = 16;
+/// The maximum size of a frame to the client. Each frame that a slow client takes shows that it has not stalled.
+const FRAME_BYTES: usize = 64 << 10;
 
 type Future = std::pin::Pin<
     Box<dyn std::future::Future<Output = Result<(), Box<dyn std::error::Error + Send + Sync>>> + Send>,
@@ -96,70 +94,54 @@ impl Gateway {
         head: Parts,
         upgraded: OnUpgrade,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        let socket = TokioIo::new(upgraded.await?);
-        let max_bytes = self.max_json_bytes();
-        let config =
-            WebSocketConfig::default().max_message_size(Some(max_bytes)).max_frame_size(Some(max_bytes));
-        let socket: WebSocketStream<TokioIo<Upgraded>> =
-            WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
-        let (mut responses, mut messages) = socket.split();
-        let (requests, input) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let (reader, writer) = tokio::io::split(TokioIo::new(upgraded.await?));
+        let (mut reader, writer) = (FrameReader::new(reader), FrameWriter::new(writer));
+        let (requests, input) = mpsc::channel(1);
         let read = async {
-            while let Some(Ok(message)) = messages.next().await {
-                let is_request = message.is_text() || message.is_binary();
-                if is_request && requests.send(Ok(Frame::data(message.into_data()))).await.is_err() {
-                    break;
-                }
+            while let Some(chunk) = reader.next_chunk(&writer).await? {
+                // Sending fails once a unary call has its request. Keep reading, in order to notice a disconnect.
+                drop(requests.send(chunk).await);
             }
+            Ok::<_, io::Error>(())
         };
         let write = async {
-            let input: Input = StreamBody::new(ReceiverStream::new(input)).boxed_unsync();
-            let response = self.call_service(&method, (input, 0), &head).await;
-            let mut body = response.unwrap_or_else(|status| super::error_response(&status)).into_body();
-            // A long unary response arrives in chunks, which are sent as the fragments of one websocket message.
-            let has_fragments = !method.is_server_streaming() && matches!(body, ResponseBody::Stream(_));
-            let (account, mut kind) = (Account::of(&head.extensions), Data::Text);
-            let lane = if method.is_server_streaming() { Lane::Events } else { Lane::Responses };
-            while let Some(Ok(frame)) = body.frame().await {
-                let text = frame.into_data().unwrap_or_default();
-                let _transfer = account.start_transfer(lane);
-                if has_fragments {
-                    responses
-                        .send(fragment(text, std::mem::replace(&mut kind, Data::Continue), false))
-                        .await?;
-                    continue;
-                }
-                for message_frame in
-                    fragments(String::from_utf8_lossy(text.trim_ascii_end()).into_owned().into())
-                {
-                    responses.send(message_frame).await?;
-                }
-            }
-            if has_fragments {
-                responses.send(fragment(Bytes::new(), kind, true)).await?;
-            }
-            responses.close().await
+            let input: Input =
+                StreamBody::new(ReceiverStream::new(input).map(Frame::data).map(Ok)).boxed_unsync();
+            let response = self.call_service(&method, input, &head).await;
+            let body = response.unwrap_or_else(|status| super::error_response(&status)).into_body();
+            send_responses(&writer, body, &method, Account::of(&head.extensions)).await
         };
         tokio::select! {
             // The client has disconnected.
-            () = read => Ok(()),
+            read = read => Ok(read?),
             written = write => Ok(written?),
         }
     }
 }
 
-/// Splits one websocket message into frames of limited size. The socket keeps a buffer as large as its largest frame,
-/// and a watch may last for months.
-fn fragments(text: Bytes) -> impl Iterator<Item = Message> {
-    const FRAME_BYTES: usize = 64 << 10;
-    (0..text.len().max(1)).step_by(FRAME_BYTES).map(move |start| {
-        let (kind, end) = (if start == 0 { Data::Text } else { Data::Continue }, start + FRAME_BYTES);
-        fragment(text.slice(start..end.min(text.len())), kind, end >= text.len())
-    })
-}
-
-fn fragment(text: Bytes, kind: Data, is_last: bool) -> Message {
-    Message::Frame(WebSocketFrame::message(text, OpCode::Data(kind), is_last))
+/// Sends each response of a call as one message, and then closes the websocket.
+async fn send_responses(
+    writer: &FrameWriter,
+    mut body: ResponseBody,
+    method: &MethodDescriptor,
+    account: &Account,
+) -> io::Result<()> {
+    // A long unary response arrives in chunks, which together form one message.
+    let is_chunked = !method.is_server_streaming() && matches!(body, ResponseBody::Stream(_));
+    let lane = if method.is_server_streaming() { Lane::Events } else { Lane::Responses };
+    while let Some(text) = body.frame().await.and_then(|frame| frame.ok()?.into_data().ok()) {
+        let text = account.charge_until_sent(lane, text, 0);
+        let mut frames =
+            if is_chunked { &text[..] } else { text.trim_ascii_end() }.chunks(FRAME_BYTES).peekable();
+        while let Some(frame) = frames.next() {
+            let _transfer = account.start_transfer(lane);
+            writer.send_text(frame, !is_chunked && frames.peek().is_none()).await?;
+        }
+    }
+    if is_chunked {
+        writer.send_text(&[], true).await?;
+    }
+    writer.close(&[]).await
 }
 
 /// Converts `Sec-WebSocket-Protocol: Bearer, TOKEN` to an `authorization` header value. Browsers cannot set that header

@@ -1,6 +1,11 @@
 //! Access rules for HTTP requests. `--cors` lists the origins of web pages that may send requests, and
 //! `--host-whitelist` lists the allowed `Host` headers.
+//!
+//! A browser lets any page send requests to `localhost` or a private network, possibly with a client certificate. It
+//! adds an `Origin` header to every request that can write, so without these flags, such a request must come from a
+//! page that this member has served. Other clients send no `Origin`, and are not affected.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use http::header::{
@@ -9,14 +14,27 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, Request, StatusCode};
 
 use super::{HttpResponse, plain};
+use crate::api::rpc::Caller;
+use crate::config::Config;
 
 const ANY: &str = "*";
 
-/// The allowed origins (`--cors`) and hosts (`--host-whitelist`). Cheap to clone.
+/// The allowed origins and hosts. Cheap to clone.
 #[derive(Clone)]
 pub struct HttpAccess {
+    /// The value of `--cors`, which is empty by default.
     origins: Arc<[String]>,
+    /// The value of `--host-whitelist`, which is empty by default.
     hosts: Arc<[String]>,
+    /// The hosts of `--advertise-client-urls`.
+    advertised: Arc<[String]>,
+    serves_ui: bool,
+}
+
+/// The reason for rejecting an HTTP request.
+pub(crate) enum AccessRefusal {
+    Origin,
+    Host(String),
 }
 
 fn allows(list: &[String], name: &str) -> bool {
@@ -24,8 +42,13 @@ fn allows(list: &[String], name: &str) -> bool {
 }
 
 impl HttpAccess {
-    pub fn new(origins: &[String], hosts: &[String]) -> Self {
-        Self { origins: origins.into(), hosts: hosts.into() }
+    pub fn new(config: &Config) -> Self {
+        Self {
+            origins: config.listen.origins.as_slice().into(),
+            hosts: config.listen.hosts.as_slice().into(),
+            advertised: config.member.advertise_client_urls.iter().map(|url| url.host().to_owned()).collect(),
+            serves_ui: config.member.features.serves_ui,
+        }
     }
 
     /// Returns the `Access-Control-Allow-Origin` value for a request, or `None` if its origin is not allowed.
@@ -37,61 +60,87 @@ impl HttpAccess {
         allows(&self.origins, origin.to_str().ok()?).then(|| origin.clone())
     }
 
-    /// Rejects a cross-origin request unless `--cors` lists its origin. A member that serves the web console needs
-    /// this, because browsers connect to it, possibly with a client certificate that another site's page could misuse.
-    /// `*` does not allow any origin here, because it is the flag's default.
+    /// Checks the origin and the host of a request.
     ///
-    /// # Errors
-    /// The response that rejects the request.
-    pub(crate) fn check_origin<B>(&self, request: &Request<B>) -> Result<(), Box<HttpResponse>> {
-        let is_listed =
-            |origin: &HeaderValue| self.origins.iter().any(|listed| listed != ANY && listed == origin);
-        if foreign_origin(request).is_none_or(is_listed) {
+    /// The host matters because of DNS rebinding, in which a page's own host name resolves to this server, so that its
+    /// requests look same-origin. TLS connections need no such check, because the certificate would not match the name.
+    pub(crate) fn check<B>(&self, request: &Request<B>, caller: &Caller) -> Result<(), AccessRefusal> {
+        if !caller.is_secure {
+            self.check_host(request)?;
+        }
+        let Some(origin) = request.headers().get(ORIGIN).filter(|origin| !self.lists(origin)) else {
+            return Ok(());
+        };
+        // Browsers send `Sec-Fetch-Site` only over TLS and to loopback addresses, so never after DNS rebinding. It
+        // remains correct behind a proxy that rewrites the host.
+        if let Some(site) = request.headers().get("sec-fetch-site") {
+            return if site == "same-origin" { Ok(()) } else { Err(AccessRefusal::Origin) };
+        }
+        let site = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
+        if site.is_none_or(|(_, site)| site != authority(request)) {
+            return Err(AccessRefusal::Origin);
+        }
+        let name = host_name(request);
+        if caller.is_secure || !self.hosts.is_empty() || self.is_own_name(name) {
             return Ok(());
         }
-        let text = "with --enable-ui, cross-origin requests are rejected; add the origin to --cors\n";
-        Err(Box::new(plain(StatusCode::FORBIDDEN, text)))
+        Err(AccessRefusal::Host(name.to_owned()))
     }
 
-    /// Checks the request's host against `--host-whitelist`. This prevents DNS rebinding, in which a web page's own
-    /// host name resolves to this server. TLS connections need no check, because the server's certificate would not
-    /// match such a name.
-    ///
-    /// # Errors
-    /// The response that rejects the request.
-    pub fn check_host<B>(&self, request: &Request<B>) -> Result<(), Box<HttpResponse>> {
-        let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
-        let host = host.or_else(|| request.uri().authority().map(|authority| authority.as_str()));
-        let host = host.unwrap_or_default();
-        let name = match host.strip_prefix('[') {
-            Some(rest) => rest.split(']').next().unwrap_or_default(),
-            None => host.rsplit_once(':').map_or(host, |(name, _)| name),
-        };
-        if allows(&self.hosts, name) {
-            return Ok(());
-        }
-        let text = format!("the host {name:?} is not allowed; add it to --host-whitelist, or use TLS\n");
-        Err(Box::new(plain(StatusCode::MISDIRECTED_REQUEST, &text)))
+    /// Checks the host of a request without TLS against `--host-whitelist`.
+    pub(crate) fn check_host<B>(&self, request: &Request<B>) -> Result<(), AccessRefusal> {
+        let name = host_name(request);
+        if allows(&self.hosts, name) { Ok(()) } else { Err(AccessRefusal::Host(name.to_owned())) }
+    }
+
+    /// Checks whether `--cors` allows an origin. `*` does not count on a member that serves the console, because the
+    /// browsers that connect to it may have a client certificate, which any page could then use.
+    fn lists(&self, origin: &HeaderValue) -> bool {
+        self.origins.iter().any(|listed| if listed == ANY { !self.serves_ui } else { listed == origin })
+    }
+
+    /// Checks that a stranger cannot point a host name at this server. Every public domain name has a dot.
+    fn is_own_name(&self, name: &str) -> bool {
+        !name.contains('.')
+            || name.parse::<IpAddr>().is_ok()
+            || self.advertised.iter().any(|advertised| advertised.eq_ignore_ascii_case(name))
     }
 }
 
-/// Returns the `Origin` header of a cross-origin request, or `None` for any other request. Browsers send that header
-/// with every request that can write, or whose response the page can read.
-fn foreign_origin<B>(request: &Request<B>) -> Option<&HeaderValue> {
-    let (headers, authority) = (request.headers(), request.uri().authority());
-    let origin = headers.get(ORIGIN)?;
-    let is_same_origin = match headers.get("sec-fetch-site") {
-        // Browsers send `Sec-Fetch-Site` only over TLS and to loopback addresses. It remains correct behind a proxy
-        // that rewrites the host.
-        Some(site) => site == "same-origin",
-        None => {
-            let host = headers.get(HOST).and_then(|host| host.to_str().ok());
-            let host = host.or(authority.map(|authority| authority.as_str()));
-            let site = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-            site.is_some_and(|(_, site)| Some(site) == host)
+impl AccessRefusal {
+    /// Returns the reason for the audit log.
+    pub fn reason(&self) -> &'static str {
+        match self {
+            Self::Origin => "the origin is not in --cors",
+            Self::Host(_) => "the host is not in --host-whitelist",
         }
-    };
-    (!is_same_origin).then_some(origin)
+    }
+
+    pub fn response(&self) -> HttpResponse {
+        match self {
+            Self::Origin => {
+                plain(StatusCode::FORBIDDEN, "cross-origin requests are rejected; add the origin to --cors\n")
+            }
+            Self::Host(name) => plain(
+                StatusCode::MISDIRECTED_REQUEST,
+                &format!("the host {name:?} is not allowed; add it to --host-whitelist, or use TLS\n"),
+            ),
+        }
+    }
+}
+
+/// Returns the host and port to which a request is addressed.
+fn authority<B>(request: &Request<B>) -> &str {
+    let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
+    host.or_else(|| request.uri().authority().map(|authority| authority.as_str())).unwrap_or_default()
+}
+
+fn host_name<B>(request: &Request<B>) -> &str {
+    let host = authority(request);
+    match host.strip_prefix('[') {
+        Some(rest) => rest.split(']').next().unwrap_or_default(),
+        None => host.rsplit_once(':').map_or(host, |(name, _)| name),
+    }
 }
 
 /// Adds the CORS headers that let pages from `origin` read a response.
@@ -109,9 +158,14 @@ mod tests {
 
     #[test]
     fn only_listed_origins_and_hosts_are_allowed() {
-        let list = |names: &[&str]| names.iter().map(ToString::to_string).collect::<Vec<_>>();
-        let some = HttpAccess::new(&list(&["https://a.example"]), &list(&["store.example", "::1"]));
-        let all = HttpAccess::new(&list(&["*"]), &[]);
+        let list = |names: &[&str]| names.iter().map(ToString::to_string).collect::<Arc<[_]>>();
+        let access = |origins: &[&str], hosts: &[&str]| HttpAccess {
+            origins: list(origins),
+            hosts: list(hosts),
+            advertised: list(&[]),
+            serves_ui: false,
+        };
+        let (some, all) = (access(&["https://a.example"], &["store.example", "::1"]), access(&["*"], &[]));
         let origin = |access: &HttpAccess, name: &'static str| {
             let request_headers = HeaderMap::from_iter([(ORIGIN, HeaderValue::from_static(name))]);
             access.origin(&request_headers).map(|value| value.to_str().expect("origin is text").to_owned())

@@ -14,17 +14,17 @@ use tokio::io::ReadBuf;
 
 use super::header_block::AuthorityRemover;
 
-const FRAME_HEADER_BYTES: usize = 9;
+pub(super) const FRAME_HEADER_BYTES: usize = 9;
 const PRIORITY_BYTES: usize = 5;
-const HEADERS: u8 = 1;
-const CONTINUATION: u8 = 9;
-const END_HEADERS: u8 = 4;
+pub(super) const HEADERS: u8 = 1;
+pub(super) const CONTINUATION: u8 = 9;
+pub(super) const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 0x20;
 /// The maximum number of frames and bytes in one HTTP/2 header block. h2 accepts less than this with the header and
 /// frame size limits that `connection.rs` configures.
 const MAX_BLOCK_FRAMES: usize = 16;
-const MAX_BLOCK_BYTES: usize = 512 << 10;
+pub(super) const MAX_BLOCK_BYTES: usize = 512 << 10;
 /// The buffer capacity that an idle connection may retain.
 const MAX_KEPT_BYTES: usize = 8 << 10;
 /// A byte count without a limit. Used as the offset up to which the HTTP/2 server may read, it lets all further bytes
@@ -177,15 +177,15 @@ fn without_authority(frames: &[u8], remover: &mut AuthorityRemover) -> Option<(V
 }
 
 /// The 9-byte header of an HTTP/2 frame.
-struct FrameHeader {
-    length: usize,
-    kind: u8,
-    flags: u8,
+pub(super) struct FrameHeader {
+    pub length: usize,
+    pub kind: u8,
+    pub flags: u8,
     stream: [u8; 4],
 }
 
 impl FrameHeader {
-    fn read(bytes: &[u8]) -> Option<Self> {
+    pub fn read(bytes: &[u8]) -> Option<Self> {
         let [high, middle, low, kind, flags, stream @ ..] = *bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
         Some(Self { length, kind, flags, stream })

@@ -26,6 +26,7 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::super::members::channel;
+use super::http_requests::{self, Protocol};
 use super::stalled::stall;
 use super::{KEYS, VALUE_BYTES, data_key};
 use crate::calls::raw_client::{Call, PUT, RANGE, WATCH, framed, plain};
@@ -67,6 +68,9 @@ pub const FLOODS: &[Flood] = floods![
     half_sent_puts: true,
     large_events,
     unread_events: true,
+    large_http_puts,
+    half_sent_http_requests: true,
+    unread_http_values: true,
 ];
 
 /// The flooded member, and the connection to it.
@@ -107,6 +111,12 @@ impl Target {
             left -= usize::from(response.created);
         }
         Ok(responses)
+    }
+
+    /// Repeats a request that must succeed, each time on a new connection.
+    async fn repeat_http(&self, callers: usize, request: &[u8]) {
+        let call = async || http_requests::call(self.port, request).await.map_err(Status::from);
+        self.repeat(callers, call).await;
     }
 
     /// Makes an HTTP request, and returns the last 100 bytes of the response.
@@ -377,4 +387,24 @@ async fn unread_events(target: Target) {
     let watcher = create_request(pb::WatchCreateRequest { key: "flood".into(), ..Default::default() });
     let stalled = stall(target.port, 1000, (WATCH, plain(&watcher)), false);
     tokio::join!(stalled, target.repeat(1, async || target.kv().put(put(MEGABYTE / 4)).await));
+}
+
+async fn large_http_puts(target: Target) {
+    let puts = Protocol::ALL.map(|protocol| protocol.put(MEGABYTE));
+    join_all(puts.iter().map(|put| target.repeat_http(150, put))).await;
+}
+
+async fn half_sent_http_requests(target: Target) {
+    let halves: Vec<_> = Protocol::ALL.into_iter().flat_map(Protocol::unfinished_requests).collect();
+    let stalled = halves.iter().cycle().take(12).map(|half| http_requests::stall(target.port, half));
+    tokio::join!(join_all(stalled), target.repeat(1, async || target.kv().put(put(MEGABYTE)).await));
+}
+
+async fn unread_http_values(target: Target) {
+    for protocol in Protocol::ALL {
+        http_requests::call(target.port, &protocol.put(MEGABYTE)).await.expect("the put succeeds");
+    }
+    let gets = Protocol::ALL.map(Protocol::get);
+    let stalled = gets.iter().cycle().take(150).map(|get| http_requests::stall(target.port, get));
+    tokio::join!(join_all(stalled), target.repeat(1, async || target.kv().range(list(KEYS / 10)).await));
 }

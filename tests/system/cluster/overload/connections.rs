@@ -1,0 +1,178 @@
+//! Tests that a member stays within its memory limit while it has the permitted number of connections, in each protocol.
+//! The member runs in a cgroup, so the kernel kills it if it does not.
+
+use bytes::Bytes;
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::time::timeout;
+
+use super::super::members::channel;
+use super::http_requests::{self, Protocol, SENT_BYTES};
+use super::stalled;
+use crate::calls::raw_client::{PUT, RANGE, WATCH, plain};
+use crate::support::scrape::Scrape;
+use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::{LIMIT, until};
+use crate::support::{http_client, limited};
+
+const MEMORY_BYTES: usize = 256 << 20;
+/// One connection is permitted for each 128 KiB. A few are left for the test's own requests.
+const CONNECTIONS: usize = MEMORY_BYTES / (128 << 10) - 8;
+/// The size of the requests that complete. Together, they exceed the memory limit.
+const REQUEST_BYTES: usize = 140_000;
+const VALUE_BYTES: usize = 1_000_000;
+
+struct Member {
+    server: Server,
+    port: u16,
+}
+
+impl Member {
+    async fn start() -> Self {
+        let files = getrlimit(Resource::Nofile).maximum;
+        setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files })
+            .expect("the hard limit is allowed");
+        let mut launch = Launch::new(decklog_program(), &["--enable-v2"]);
+        limited::limit_to(&mut launch, MEMORY_BYTES, 0);
+        Self { port: launch.client_port, server: Server::launch(launch).await }
+    }
+
+    async fn metric(&self, name: &str) -> f64 {
+        let port = self.port;
+        let response = tokio::task::spawn_blocking(move || http_client::get(port, "/metrics")).await;
+        Scrape::parse(&response.expect("the member is alive").body).total(name)
+    }
+
+    /// Lets all clients send a request at once, and keeps their connections until the last one has succeeded. A client
+    /// repeats a request that is refused.
+    async fn serve<T, E>(&self, call: impl AsyncFn() -> Result<T, E>) {
+        let client = async |_| loop {
+            if let Ok(connection) = call().await {
+                return connection;
+            }
+        };
+        let clients = (0..CONNECTIONS).map(client).collect::<FuturesUnordered<_>>().collect::<Vec<_>>();
+        let idle = timeout(3 * LIMIT, clients).await.expect("all clients are served");
+        self.check_peak("sending, and then idle");
+        drop(idle);
+        self.wait_for_empty_pools().await;
+    }
+
+    /// Lets all clients stall, until the member has disconnected one of them for it.
+    async fn stall<T>(&self, clients: &str, client: impl AsyncFn(usize) -> T) {
+        const CLOSED: &str = "decklog_memory_closed_connections_total";
+        let before = self.metric(CLOSED).await;
+        let mut stalled: FuturesUnordered<_> = (0..CONNECTIONS).map(async |number| client(number).await).collect();
+        let run = async {
+            while stalled.next().await.is_some() {}
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = run => {}
+            () = until(clients, async || self.metric(CLOSED).await > before) => {}
+        }
+        self.check_peak(clients);
+        drop(stalled);
+        self.wait_for_empty_pools().await;
+    }
+
+    async fn wait_for_empty_pools(&self) {
+        until("all pools are empty", async || self.metric("decklog_memory_pool_used_bytes").await == 0.0)
+            .await;
+    }
+
+    /// Checks the highest memory use so far, which also covers machines on which the test cannot create a cgroup.
+    fn check_peak(&self, clients: &str) {
+        let peak = self.server.peak_memory();
+        println!("{clients}: at most {} MiB", peak >> 20);
+        assert!(peak < MEMORY_BYTES, "{clients}: {} MiB", peak >> 20);
+    }
+}
+
+async fn check_http_clients(protocol: Protocol) {
+    let member = Member::start().await;
+    let (port, request) = (member.port, protocol.padded_request(REQUEST_BYTES));
+    member.serve(async || http_requests::call(port, &request).await).await;
+
+    let unfinished = protocol.unfinished_requests();
+    let send = async |number: usize| http_requests::stall(port, &unfinished[number % unfinished.len()]).await;
+    member.stall("stalled senders", send).await;
+
+    http_requests::call(port, &protocol.put(VALUE_BYTES)).await.expect("the put succeeds");
+    let get = protocol.get();
+    member.stall("stalled readers", async |_| http_requests::stall(port, &get).await).await;
+}
+
+#[tokio::test]
+async fn json_clients_stay_within_the_memory_limit() {
+    check_http_clients(Protocol::Json).await;
+}
+
+#[tokio::test]
+async fn websocket_clients_stay_within_the_memory_limit() {
+    check_http_clients(Protocol::Websocket).await;
+}
+
+#[tokio::test]
+async fn v2_clients_stay_within_the_memory_limit() {
+    check_http_clients(Protocol::V2).await;
+}
+
+#[tokio::test]
+async fn grpc_clients_stay_within_the_memory_limit() {
+    let member = Member::start().await;
+    let (port, url) = (member.port, member.server.launch.client_url());
+    let range = pb::RangeRequest { key: vec![1; REQUEST_BYTES].into(), ..Default::default() };
+    let call = async || {
+        let mut kv = KvClient::new(channel(&url));
+        kv.range(range.clone()).await.map(|_| kv)
+    };
+    member.serve(call).await;
+
+    let put =
+        pb::PutRequest { key: "large".into(), value: vec![1; VALUE_BYTES].into(), ..Default::default() };
+    let unfinished = plain(&put).slice(..SENT_BYTES);
+    let send = async |number: usize| {
+        stalled::stall(port, 1, ([PUT, WATCH][number % 2], unfinished.clone()), false).await
+    };
+    member.stall("stalled senders", send).await;
+
+    KvClient::new(channel(&url)).put(put).await.expect("the put succeeds");
+    let get = plain(&pb::RangeRequest { key: "large".into(), ..Default::default() });
+    member
+        .stall("stalled readers", async |_| stalled::stall(port, 1, (RANGE, get.clone()), true).await)
+        .await;
+}
+
+#[tokio::test]
+async fn unfinished_headers_stay_within_the_memory_limit() {
+    let member = Member::start().await;
+    let http1 = format!("GET /version HTTP/1.1\r\nHost: a\r\nX: {}", "x".repeat(SENT_BYTES)).into_bytes();
+    // The preface and empty settings, followed by a HEADERS frame and CONTINUATION frames of 16 KiB each.
+    let frame = |kind: u8| [&[0, 0x40, 0, kind, 0, 0, 0, 0, 1][..], &[0; 16 << 10]].concat();
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
+    let http2 = [preface, frame(1), frame(9).repeat(14)].concat();
+    let send = async |number: usize| http_requests::stall(member.port, [&http1, &http2][number % 2]).await;
+    member.stall("unfinished headers", send).await;
+}
+
+/// One HTTP/2 connection can carry any number of requests, so the limit on connections does not bound them.
+#[tokio::test]
+async fn unfinished_streams_of_one_connection_are_refused() {
+    let member = Member::start().await;
+    let json = format!(r#"{{"key":"{}"#, "a".repeat(SENT_BYTES)).into_bytes();
+    let compressed = [&[1, 0, 16, 0, 0][..], &[0; SENT_BYTES]].concat();
+    let gzip = [("content-type", "application/grpc"), ("grpc-encoding", "gzip")];
+    for (path, headers, body) in [("/v3/lease/keepalive", &[][..], json), (WATCH, &gzip[..], compressed)] {
+        let request = (path, Bytes::from(body));
+        let refusals = || member.metric("decklog_memory_refusals_total");
+        let before = refusals().await;
+        tokio::select! {
+            error = stalled::stall_with(member.port, 2000, request, headers, false) => panic!("{path}: {error}"),
+            () = until(path, async || refusals().await > before) => member.check_peak(path),
+        }
+    }
+}
