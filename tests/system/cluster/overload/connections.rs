@@ -65,7 +65,8 @@ impl Member {
     async fn stall<T>(&self, clients: &str, client: impl AsyncFn(usize) -> T) {
         const CLOSED: &str = "decklog_memory_closed_connections_total";
         let before = self.metric(CLOSED).await;
-        let mut stalled: FuturesUnordered<_> = (0..CONNECTIONS).map(async |number| client(number).await).collect();
+        let mut stalled: FuturesUnordered<_> =
+            (0..CONNECTIONS).map(async |number| client(number).await).collect();
         let run = async {
             while stalled.next().await.is_some() {}
             std::future::pending().await
