@@ -45,11 +45,6 @@ pub(super) enum Error {
     #[error("{defect}; {advice}")]
     Broken { defect: String, advice: String },
     #[error(
-        "that time is in the future; a time without a date means today, so use \"yesterday 23:50\" for the \
-         previous day"
-    )]
-    Future,
-    #[error(
         "the backup ends {} before that time, with {}, and may be missing later writes; if the cluster is \
          running, retry in a minute with --time \"{}\"; otherwise, restore the end of the backup with \
          --timeline {timeline} --revision {}",
@@ -122,9 +117,6 @@ impl PointSelector {
     /// Replays the backup up to the selected restore point. Returns the state, and the `--point` value for a new
     /// cluster that starts with it.
     pub fn find(self, backup: &OpenBackup) -> Result<(Replay, RestoreTarget), Error> {
-        if matches!(self, Self::Time(time) if time > backup.now.saturating_add(CLOCK_TOLERANCE)) {
-            return Err(Error::Future);
-        }
         let timeline = self.timeline(backup)?;
         let mut replay = self.replay(backup, timeline);
         if let Self::Time(time) = self {
