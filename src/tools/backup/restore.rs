@@ -304,7 +304,7 @@ impl RestoreCommand {
 /// Rejects a flag of other commands, and suggests `meant` instead of a flag that merely has a similar spelling.
 fn mistaken_flag(typed: &'static str, meant: &'static str) -> Arg {
     let suggestion = UnknownArgumentValueParser::suggest_arg(meant);
-    Arg::new(typed).long(typed.trim_start_matches('-')).hide(true).value_parser(suggestion)
+    Arg::new(typed).long(typed.trim_start_matches('-')).value_name("URL").hide(true).value_parser(suggestion)
 }
 
 fn write_snapshot(path: &Path, state: RestoreInput<'_>) -> Result<(), Error> {
