@@ -226,6 +226,7 @@ impl State {
 async fn bootstrapped_without_backup(launch: Launch) -> Launch {
     let mut without = launch.clone();
     without.more_flags.retain(|flag| !flag.starts_with("--backup-to="));
+    without.variables.clear();
     Server::launch(without).await.stop().await;
     launch
 }
