@@ -12,8 +12,9 @@ use super::{ctl, with_file};
 use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};
 use crate::cluster::resize::expect;
 use crate::cluster::tls::{authority, certificates};
+use crate::support::ports::free_port;
 use crate::support::server::{Launch, Server, decklog_program};
-use crate::support::until::until;
+use crate::support::until::{until, wait_for};
 
 const REFUSED: &str = "root must add this member: run etcdctl member add NAME --learner --peer-urls=";
 const AS_ROOT: &str = "--user=root:secret --dial-timeout=30s --command-timeout=30s";
@@ -56,8 +57,9 @@ async fn list_members(client_url: &str) -> pb::MemberListResponse {
 async fn request((client_url, peer_url): (&str, &str), change: Change) -> Result<(), String> {
     let header = list_members(client_url).await.header.expect("a header");
     let mut request = Request::new(MemberChange { kind: Some(change), ..MemberChange::default() });
+    let (cluster, to, release) = (header.cluster_id, header.member_id, decklog::version::RELEASE.into());
     for (key, id) in
-        [("decklog-cluster", header.cluster_id), ("decklog-from", 0), ("decklog-to", header.member_id)]
+        [("decklog-cluster", cluster), ("decklog-from", 0), ("decklog-to", to), ("decklog-release", release)]
     {
         request.metadata_mut().insert(key, format!("{id:x}").parse().expect("digits"));
     }
@@ -113,8 +115,13 @@ async fn only_a_separate_peer_ca_replaces_member_add() {
     for (client_ca, outcome) in [(&peer_ca, REFUSED), (&other_ca, "joining the cluster")] {
         let (mut launch, url) = first_member("first", https);
         launch.more_flags.extend(certificates(&peer_ca));
-        launch.more_flags.push(format!("--listen-peer-urls={url}"));
-        launch.more_flags.push(format!("--trusted-ca-file={}", client_ca.file("ca.crt")));
+        launch.more_flags.extend([
+            format!("--listen-peer-urls={url}"),
+            format!("--listen-client-urls={},https://127.0.0.1:{}", launch.client_url(), free_port()),
+            format!("--cert-file={}", client_ca.file("serves.crt")),
+            format!("--key-file={}", client_ca.file("serves.key")),
+            format!("--trusted-ca-file={}", client_ca.file("ca.crt")),
+        ]);
         let _first = Server::launch(launch).await;
         let mut launch = newcomer(&url, &[]);
         let own = https(&launch);
@@ -143,7 +150,7 @@ async fn a_rejoin_finishes_under_a_new_leader_and_after_restarts() {
             }
             None
         };
-        crate::support::until::wait_for(attempt).await.expect("a leader responds")
+        wait_for(attempt).await.expect("a leader responds")
     };
     let run = async |args: &str| expect(&format!("ctl {args} --endpoints={}", all[leader].0), 0, "").await;
     for args in ["user add root:secret", "user grant-role root root", "auth enable"] {
