@@ -48,13 +48,13 @@ class StandbyPage(PageTest):
 
     def test_a_diverged_standby_is_shown(self) -> None:
         (voter,) = self.machine.cluster("a")
-        standby = self.machine.standby("d", [voter], "--enable-ui", "--corrupt-check-time=1s")
+        standby = self.machine.standby("d", [voter], "--enable-ui")
         data, copy = self.machine.folder / "a", self.machine.folder / "copy"
         self.machine.kill("a")
         shutil.copytree(data, copy, symlinks=True)
         self.start_and_put(voter, "abandoned")
         until("ready standby", lambda: fetch(f"{standby.url}/readyz").status == 200)
-        # The reverted voter reuses the term and index of the abandoned write, so only the hashes differ.
+        # The voter is reverted to its copy, and writes another history.
         self.machine.processes["d"].send_signal(signal.SIGSTOP)
         self.machine.kill("a")
         shutil.rmtree(data)

@@ -80,27 +80,32 @@ pub async fn write_many(voter: &Server, count: usize, bytes: usize) {
     futures_util::future::join_all(writers).await;
 }
 
-/// Makes the standby's data differ from the only voter's, and returns the restarted voter. The voter is reverted to a
-/// copy of its data while the standby is frozen. It then reuses the term and index of an abandoned write, so raft
-/// notices nothing.
-pub async fn revert_unnoticed(voter: Server, standby: &Server) -> Server {
+/// Makes the standby's data differ from the only voter's, and returns both, in the order of the arguments. The voter is
+/// reverted to a copy of its data while the standby is frozen, and reuses the term and index of an abandoned write.
+/// Raft notices nothing, because the standby has truncated that entry, and retains only the empty one of an election.
+pub async fn revert_unnoticed(voter: Server, standby: Server) -> (Server, Server) {
     let launch = voter.stop().await;
     let copy = launch.folder.path().join("copy");
     copy_tree(&launch.data_dir(), &copy);
     let voter = Server::launch(launch).await;
     let revision = put(&voter, "abandoned", "value").await as f64;
-    until("the standby has the write", async || standby.metric(REVISION) >= revision).await;
+    let voter = Server::launch(voter.stop().await).await;
+    let mut launch = standby.stop().await;
+    launch.more_flags.push("--snapshot-catchup-entries=1".to_owned());
+    // The first run applies the election's entry, and the restart truncates the log before it.
+    let standby = Server::launch(Server::launch(launch).await.stop().await).await;
     standby.signal("STOP");
     let launch = voter.kill();
     fs::remove_dir_all(launch.data_dir()).expect("the data is removed");
     fs::rename(&copy, launch.data_dir()).expect("the copy is moved");
-    let voter = Server::launch(launch).await;
-    for number in 0..7 {
-        put(&voter, format!("new{number}"), "value").await;
+    let mut voter = Server::launch(launch).await;
+    for key in ["new", "newer"] {
+        put(&voter, key, "value").await;
+        voter = Server::launch(voter.stop().await).await;
     }
     standby.signal("CONT");
     until("the standby follows again", async || standby.metric(REVISION) > revision).await;
-    voter
+    (voter, standby)
 }
 
 /// Returns the checksum of each file below `path`.

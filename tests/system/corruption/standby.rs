@@ -29,7 +29,7 @@ async fn large_diverged_standby(flags: &[&str]) -> (Server, Server) {
     let voter = Server::start(decklog_program(), &[]).await;
     write_many(&voter, 20, 1 << 20).await;
     let standby = Server::launch(add_standby(&voter, flags).await).await;
-    (revert_unnoticed(voter, &standby).await, standby)
+    revert_unnoticed(voter, standby).await
 }
 
 #[tokio::test]

@@ -1,8 +1,6 @@
 //! Tests of a standby that writes the backup. The standby is replaced, is ahead of voters that lost data, or was
 //! attached to etcd by an earlier release.
 
-use std::time::Duration;
-
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::*;
@@ -15,12 +13,10 @@ use crate::follow::Follower;
 use crate::support::directories::copy_tree;
 use crate::support::http_client;
 use crate::support::peers::peer_or_skip;
-use crate::support::until::{until, until_within};
+use crate::support::until::until;
 
 const DIVERGED: &str = "decklog_standby_diverged";
 const SHORT_LOG: &str = "--snapshot-catchup-entries=10";
-/// A follower waits 75 s before it continues a timeline that a member has written.
-const TAKEOVER_LIMIT: Duration = Duration::from_secs(240);
 
 /// Follows the procedure in `UPGRADING.md`.
 #[tokio::test]
@@ -49,19 +45,17 @@ async fn a_follower_replaces_a_released_standby_of_etcd() {
     assert_eq!(backup.restored_state(&[]).await.texts(), ["early=saved by the standby"]);
 
     ctl(&url, &format!("member remove {id:x}")).await;
-    let between = put(&voters[0], "between", "saved by the follower").await;
+    put(&voters[0], "between", "value").await;
     let follower = Follower::start(&backup, &url, &[]).await;
-    let late = put(&voters[0], "late", "value").await.to_string();
-    let is_saved = async || backup.restore(&["--dry-run", "--revision", &late]).await.succeeded;
-    until_within(TAKEOVER_LIMIT, "the follower continues the backup", is_saved).await;
+    backup.wait_until_saved(2, put(&voters[0], "late", "value").await).await;
     follower.stop().await;
-    let verified = backup.verify().await;
-    let text = &verified.succeeds_with(&["intact"]).text;
-    assert!(!text.contains("GAP") && !text.contains("timeline 2"), "{text}");
-    for revision in [early, between] {
-        let restored = backup.restored_state(&["--revision", &revision.to_string()]).await;
-        assert_eq!(restored.pairs, pairs_at(&voters[0].channel, revision).await.expect("etcd responds"));
-    }
+    backup.verify().await.succeeds_with(&["intact"]);
+    backup.restore(&["--dry-run"]).await.fails_with(&["--timeline"]);
+    assert_eq!(backup.restored_state(&["--timeline=1"]).await.texts(), ["early=saved by the standby"]);
+    let current = state_of(&voters[0]).await;
+    assert_eq!(backup.restored_state(&["--timeline=2"]).await, current);
+    fs::remove_dir_all(backup.path("timeline-1")).expect("the standby's timeline is deleted");
+    assert_eq!(backup.restored_state(&[]).await, current);
 }
 
 #[tokio::test]

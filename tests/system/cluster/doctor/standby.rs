@@ -71,7 +71,7 @@ async fn a_diverged_standby_is_found() {
     let standby = member.launch.client_url();
     let both = format!("{},{standby}", voter.launch.client_url());
     finds(&format!("{both} --hash"), &[]).await;
-    let voter = revert_unnoticed(voter, &member).await;
+    let (voter, member) = revert_unnoticed(voter, member).await;
     finds(&format!("{both} --hash"), &["problem standby"]).await.says("The standby's hash differs");
 
     let _member = Server::launch(member.stop().await).await;
