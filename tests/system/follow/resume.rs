@@ -303,7 +303,7 @@ async fn a_revision_that_the_watch_skips_is_not_saved() {
     follower.check_refuses_renamed_keys().await;
     // Only one further watch requests the missing revisions, because a large backlog can crash each member that loads it.
     assert_eq!(source.metric("etcd_debugging_mvcc_events_total"), 2.0);
-    assert_eq!(spans(&backup).await, [[1..=1]]);
+    backup.run(&["backup", "list", "URL"]).await.fails_with(&["to   revision 1 ", "no base follows the gap"]);
 }
 
 /// The new cluster repeats the saved history, so only its ID distinguishes it from the old one.
