@@ -95,8 +95,12 @@ impl Follower {
     }
 
     fn spawn(backup: &Backup, endpoints: &str, flags: &[&str]) -> Self {
+        Self::spawn_binary(decklog_program(), backup, endpoints, flags)
+    }
+
+    fn spawn_binary(binary: &Path, backup: &Backup, endpoints: &str, flags: &[&str]) -> Self {
         let (metrics_port, log) = (free_port(), NamedTempFile::new().expect("a temporary file"));
-        let mut command = follow_command(backup, endpoints, flags);
+        let mut command = follow_command(binary, backup, endpoints, flags);
         command.arg(format!("--metrics-addr=127.0.0.1:{metrics_port}"));
         Self { process: Process::spawn(command, log.reopen().expect("the file exists")), metrics_port, log }
     }
@@ -201,8 +205,8 @@ pub fn tls_flags(authority: &Authority) -> [String; 3] {
         .map(|(flag, file)| format!("--{flag}={}", authority.file(file)))
 }
 
-fn follow_command(backup: &Backup, endpoints: &str, flags: &[&str]) -> Command {
-    let mut command = Command::new(decklog_program());
+fn follow_command(binary: &Path, backup: &Backup, endpoints: &str, flags: &[&str]) -> Command {
+    let mut command = Command::new(binary);
     command.args(["backup", "follow", "--to", &backup.url, "--endpoints", endpoints]).args(flags);
     command.current_dir(&backup.dir).env("TMPDIR", backup.dir.path()).envs(backup.variables.clone());
     command

@@ -6,7 +6,7 @@ use std::io::Read;
 use super::{Follower, LONG_TIMEOUTS, ctl, etcd_and_target, follow_command};
 use crate::cluster::backup::{put, state_of};
 use crate::etcdctl::terminal::Terminal;
-use crate::support::server::Process;
+use crate::support::server::{Process, decklog_program};
 
 #[tokio::test]
 async fn the_commands_in_the_readme_undo_a_deletion() {
@@ -43,7 +43,7 @@ async fn the_commands_in_the_readme_undo_a_deletion() {
 async fn a_terminal_shows_the_progress_of_a_download() {
     let Some((_source, url, backup)) = etcd_and_target().await else { return };
     let Terminal { mut keyboard, device } = Terminal::open();
-    let mut command = follow_command(&backup, &url, &LONG_TIMEOUTS);
+    let mut command = follow_command(decklog_program(), &backup, &url, &LONG_TIMEOUTS);
     command.env("TERM", "xterm");
     let follower = Process::spawn(command, device);
     backup.wait_until_saved(1, 1).await;

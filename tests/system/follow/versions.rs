@@ -9,14 +9,14 @@ use futures_util::future::join_all;
 
 use super::restore_points::{launch_as_root, restored_state};
 use super::{
-    Follower, ctl, empty_target, enable_users, etcd, etcd_and_target, put_with_lease, spans, start_load,
-    tls_flags, with_client_certificates,
+    Follower, LONG_TIMEOUTS, check_unbroken, ctl, empty_target, enable_users, etcd, etcd_and_target,
+    put_with_lease, spans, start_load, tls_flags, with_client_certificates,
 };
 use crate::cluster::backup::{Backup, GAPS, KEY, pairs_at, put, state_of};
 use crate::cluster::releases::released_binary;
 use crate::support::certificates::CertificateOptions;
 use crate::support::peers::peer_or_skip;
-use crate::support::server::{Launch, Server};
+use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::wait_for;
 use crate::tls;
 
@@ -68,6 +68,30 @@ async fn put_despite_elections(member: &Server) -> i64 {
     let request = pb::PutRequest { key: "mark".into(), ..Default::default() };
     let response = wait_for(async || KvClient::new(member.channel.clone()).put(request.clone()).await.ok());
     response.await.expect("the member accepts writes").into_inner().header.expect("a header").revision
+}
+
+/// Each follower compares its full backup with a change log that the other release has written.
+#[tokio::test]
+async fn a_follower_is_upgraded_from_0_8_0_and_rolled_back_without_a_gap() {
+    let Some((source, url, backup)) = etcd_and_target().await else { return };
+    let Some(released) = released_binary("2bd5b45", backup.dir.path()) else { return };
+    let mut revisions = Vec::new();
+    for (id, binary) in [(1, &*released), (2, decklog_program()), (3, &*released)] {
+        let mut follower = Follower::spawn_binary(binary, &backup, &url, &LONG_TIMEOUTS);
+        follower.wait_for_status("/readyz", 200).await;
+        if id > 1 {
+            follower.request_full_backup(&backup, 1).await;
+        }
+        put_with_lease(&source.channel, id, 5000 + id).await;
+        revisions.push(put(&source, "key", "value").await);
+        follower.stop().await;
+        assert_eq!(backup.restored_state(&[]).await, state_of(&source).await, "after follower {id}");
+    }
+    check_unbroken(&backup, &source.channel, &revisions).await;
+    backup
+        .run_binary(&released, &["backup", "verify", "URL"])
+        .await
+        .succeeds_with(&["full backups: 3", "intact"]);
 }
 
 #[tokio::test]
