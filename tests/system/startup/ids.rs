@@ -73,13 +73,6 @@ fn launch(binary: &std::path::Path, urls: &[String], flags: &[&str], first: &[&s
 #[tokio::test]
 async fn a_restart_ignores_initial_flags() {
     let test = "a_restart_ignores_initial_flags";
-    let initial_flags: &[&[&str]] = &[
-        &["--initial-cluster-token=another"],
-        &["--initial-cluster=x=http://127.0.0.1:1,y=http://127.0.0.1:2"],
-        &["--initial-cluster=nonsense"],
-        &["--initial-cluster-state=existing"],
-        &["--name=renamed"],
-    ];
     let mut binaries = vec![decklog_program().to_owned()];
     binaries.extend(peer_or_skip(test, "etcd"));
     for binary in binaries {
@@ -89,6 +82,14 @@ async fn a_restart_ignores_initial_flags() {
         kv.put(PutRequest { key: "k".into(), value: "v".into(), ..Default::default() })
             .await
             .expect("the put succeeds");
+        let list = format!("--initial-cluster=x={},y=http://127.0.0.1:2", server.launch.peer_url());
+        let initial_flags: &[&[&str]] = &[
+            &["--initial-cluster-token=another"],
+            &[&list],
+            &["--initial-cluster=nonsense"],
+            &["--initial-cluster-state=existing"],
+            &["--name=renamed"],
+        ];
         for flags in initial_flags {
             let mut launch = server.stop().await;
             launch.more_flags = flags.iter().map(ToString::to_string).collect();
