@@ -43,7 +43,7 @@ pub(crate) use auto::{AutoConfig, DRILL_SUFFIX, MOVED_SUFFIX, RESUME_PREFIX};
 pub(crate) use backup::{AwsVariables, BackupConfig, BackupLocation, parse_backup_target, parse_retention};
 pub(crate) use build::UNPACED_COMPACTION_BATCH;
 use command_line::ParsedCommandLine;
-pub(crate) use command_line::variable_warning;
+pub(crate) use command_line::{looks_like_backup_key, variable_warning};
 pub(crate) use commands::Tool;
 pub use corruption::CorruptionConfig;
 pub use discovery::{Discovery, DiscoveryMethod, DiscoveryService};
@@ -283,6 +283,15 @@ pub enum Error {
          (either unset environment variable or disable flag)"
     )]
     Shadowed { variable: String, flag: &'static str },
+    #[error(
+        "{0} has no effect, so the backup would not be encrypted; set ETCD_BACKUP_KEY_FILE to the path of the key \
+         file, or unset {0}"
+    )]
+    MisspeltBackupKey(String),
+    #[error(
+        "{0} has no effect, so the new member would admit everyone; use --initial-root-password-file, or unset {0}"
+    )]
+    UnusedRootPassword(String),
     #[error("cannot specify both flags: {old} and {new} at the same time, please just use {new}")]
     BothForms { old: Setting, new: String },
     #[error("{setting}={value} is refused: {why}")]
@@ -390,6 +399,7 @@ pub(crate) fn load_with(
             config.map_err(|error| error.in_file(&path))?
         }
     };
+    command_line::check_protection(&config, env, !is_initialised(&config.data_dir))?;
     if let Some(source) = &mut config.member.features.restore.source {
         source.variables = AwsVariables::from_env(env);
     }

@@ -5,12 +5,12 @@ use std::ffi::OsString;
 use super::flags::{self, Flag, Kind};
 use super::setting::Setting;
 use super::values::Values;
-use super::{Error, Tool, hint};
+use super::{Config, Error, Tool, hint};
 
 /// `ETCD_` variables that are not flags.
 const NOT_FLAGS: [&str; 3] = ["ETCD_VERSION", "ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH"];
 /// Variables with which Bitnami's scripts enable authentication. The server never reads them, so without those scripts
-/// authentication stays disabled. They cause only a warning, because the scripts also pass them on to the server.
+/// authentication stays disabled. The scripts also pass them on to the server.
 const BITNAMI_PASSWORDS: [&str; 2] = ["ETCD_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD_FILE"];
 
 /// The result of reading the command line.
@@ -133,6 +133,37 @@ pub(crate) fn variable_warning(name: &str) -> Option<String> {
         ("DECKLOG", rest) if rest.starts_with("BACKUP") => unrecognized(""),
         _ => None,
     }
+}
+
+/// Refuses an unknown variable whose author evidently expects encryption or authentication that the member would lack.
+/// Other unknown variables cause only a warning, because Kubernetes sets some for each Service.
+pub(super) fn check_protection(
+    config: &Config,
+    env: &[(OsString, OsString)],
+    is_new: bool,
+) -> Result<(), Error> {
+    let names = || env.iter().filter(|(_, value)| !value.is_empty()).filter_map(|(name, _)| name.to_str());
+    let features = &config.member.features;
+    if features.backup.as_ref().is_some_and(|backup| backup.key_file.is_none())
+        && let Some(name) =
+            names().find(|name| looks_like_backup_key(name) && variable_warning(name).is_some())
+    {
+        return Err(Error::MisspeltBackupKey(name.to_owned()));
+    }
+    // An existing member may already have users. Bitnami's images, whose scripts create them, set BITNAMI_APP_NAME.
+    if is_new
+        && features.root_password_file.is_none()
+        && names().all(|name| name != "BITNAMI_APP_NAME")
+        && let Some(name) = names().find(|name| BITNAMI_PASSWORDS.contains(name))
+    {
+        return Err(Error::UnusedRootPassword(name.to_owned()));
+    }
+    Ok(())
+}
+
+/// Returns whether an environment variable is probably meant to set the backup's key.
+pub(crate) fn looks_like_backup_key(name: &str) -> bool {
+    (name.starts_with("ETCD_BACKUP") || name.starts_with("DECKLOG_BACKUP")) && name.contains("KEY")
 }
 
 /// Returns the flag that a variable sets, given the variable's name without its prefix.

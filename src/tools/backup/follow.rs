@@ -42,7 +42,7 @@ use tokio::time::{sleep, timeout};
 use crate::backup::Archive;
 use crate::base::systemd;
 use crate::config::{
-    AwsVariables, BackupLocation, LogConfig, parse_backup_target, parse_command_time, parse_retention,
+    self, AwsVariables, BackupLocation, LogConfig, parse_backup_target, parse_command_time, parse_retention,
 };
 use crate::net::client::ConnectionArguments;
 use crate::net::tls::TlsArguments;
@@ -113,14 +113,12 @@ pub(crate) fn is_follower_variable(name: &str) -> bool {
 /// Runs the command until a startup check fails or a stop signal arrives.
 pub(super) fn run(flags: Flags) -> ExitCode {
     // Other unknown variables cause only a warning, because Kubernetes sets some for a Service named `etcd-backup`.
-    let misspelt_key =
-        variables::unknown(&variables::BACKUP).into_iter().find(|found| found.name.contains("KEY"));
+    let misspelt_key = variables::unknown(&variables::BACKUP)
+        .into_iter()
+        .find(|found| config::looks_like_backup_key(&found.name));
     if let Some(variable) = misspelt_key.filter(|_| flags.backup_key_file.is_none()) {
-        logging::print_exit_reason(&format!(
-            "decklog backup follow: {0} has no effect, so the backup would not be encrypted; set ETCD_BACKUP_KEY_FILE \
-             to the path of the key file, or unset {0}",
-            variable.name
-        ));
+        let error = config::Error::MisspeltBackupKey(variable.name);
+        logging::print_exit_reason(&format!("decklog backup follow: {error}"));
         return ExitCode::FAILURE;
     }
     process::use_small_pages();

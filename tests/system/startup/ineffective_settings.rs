@@ -27,6 +27,27 @@ fn assert_refused_with(flags: &str, has_data: bool, text: &str) {
 }
 
 #[test]
+fn a_variable_that_only_seems_to_protect_the_data_is_refused() {
+    let is_refused = |flag: &str, names: &[&str], has_data: bool| {
+        let env: Vec<_> = names.iter().map(|name| (OsString::from(name), OsString::from("secret"))).collect();
+        let error = config::load(vec![flag.into()], &env, &|_| has_data).err().map(|error| error.to_string());
+        error.inspect(|error| assert!(error.contains(&format!("or unset {}", names[0])), "{error}")).is_some()
+    };
+    for name in ["ETCD_BACKUP_KEYFILE", "DECKLOG_BACKUP_KEY_FILE"] {
+        assert!(is_refused("--backup-to=/backup", &[name], true));
+        assert!(!is_refused("--backup-to=/backup", &[name, "ETCD_BACKUP_KEY_FILE"], true));
+        assert!(!is_refused("--name=a", &[name], true));
+    }
+    assert!(!is_refused("--backup-to=/backup", &["ETCD_BACKUP_PORT"], true));
+    for name in ["ETCD_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD_FILE"] {
+        assert!(is_refused("--name=a", &[name], false));
+        assert!(!is_refused("--name=a", &[name], true), "an existing member starts");
+        assert!(!is_refused("--name=a", &[name, "BITNAMI_APP_NAME"], false));
+        assert!(!is_refused("--initial-root-password-file=password", &[name], false));
+    }
+}
+
+#[test]
 fn certificate_checks_without_a_ca_are_refused() {
     for (tls, prefix, side) in [(CLIENT_TLS, "", "client"), (PEER_TLS, "peer-", "peer")] {
         let (auth, ca) = (format!("--{prefix}client-cert-auth"), format!("--{prefix}trusted-ca-file"));

@@ -127,6 +127,7 @@ async fn bitnami_passwords_warn_that_the_server_stays_open() {
     let mut launch = Launch::new(decklog_program(), &[]);
     let names = ["ETCD_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD_FILE"];
     launch.variables.extend(names.map(|name| (name.into(), "open-sesame".into())));
+    launch.variables.push(("BITNAMI_APP_NAME".into(), "etcd".into()));
     let log = Server::launch(launch).await.stop().await.log();
     for name in names {
         let warning = format!("{name}: it does not enable authentication; use --initial-root-password-file");
