@@ -36,7 +36,8 @@ async fn large_diverged_standby(flags: &[&str]) -> (Server, Server) {
 async fn a_large_standby_of_a_reverted_voter_stops_its_backup_at_startup() {
     let backup = Backup::in_dir();
     let (voter, standby) = large_diverged_standby(&[&format!("--backup-to={}", backup.url)]).await;
-    backup.wait_until_saved(1, put(&voter, "early", "write").await.expect("the key is put")).await;
+    let early = put(&voter, "early", "write").await.expect("the key is put");
+    backup.wait_until_saved(1, early).await;
     let standby = Server::launch(standby.stop().await).await;
     check_is_out_of_service(&standby).await;
     let late = put(&voter, "late", "write").await.expect("the voter is unaffected").to_string();
@@ -47,7 +48,8 @@ async fn a_large_standby_of_a_reverted_voter_stops_its_backup_at_startup() {
     let standby = Server::launch(standby.stop().await).await;
     check_is_out_of_service(&standby).await;
     standby.stop().await;
-    backup.restore(&["--dry-run", "--revision", &late]).await.fails_with(&[&late]);
+    let end = format!("ends with revision {early} ");
+    backup.restore(&["--dry-run", "--revision", &late]).await.fails_with(&[&end]);
 }
 
 #[tokio::test]
