@@ -1,7 +1,7 @@
 //! Converts a call's JSON requests to gRPC messages. The input is a sequence of JSON objects that arrives in chunks of
 //! any size.
 //!
-//! A JSON object does not announce its length, so memory is acquired as it grows. A large one waits once, for enough
+//! Only the start of a message is read without memory from the budget. A longer message then waits once, for enough
 //! memory to finish, because requests that waited repeatedly could block each other forever.
 
 use std::future::poll_fn;
@@ -36,24 +36,44 @@ pub struct JsonRequests {
     scan: Scan,
     has_ended: bool,
     account: Account,
-    /// Covers `buffer`, unless its message has a permit for large requests.
-    small: Permit,
-    large: LargeMemory,
+    memory: MessageMemory,
     /// The conversion of a long message that is running on a blocking thread.
     converting: Option<JoinHandle<Result<ConvertedMessage, Status>>>,
     descriptor: MessageDescriptor,
     max_bytes: usize,
 }
 
-/// The current message's memory from the pool for large requests.
-enum LargeMemory {
+/// The memory for the message that is being read.
+enum MessageMemory {
+    /// The message has at most `FREE_BYTES` so far.
     None,
-    Waiting(BoxFuture<'static, Result<Option<Permit>, Status>>),
-    /// The memory is reserved. A client that stalls now may be disconnected.
-    Held {
-        permit: Permit,
-        transfer: ClientTransfer,
-    },
+    Waiting(BoxFuture<'static, Result<Reservation, Status>>),
+    Reserved(Reservation),
+}
+
+struct Reservation {
+    call: Permit,
+    /// The permit from the pool for large requests, or `None` for a small message.
+    large: Option<Permit>,
+    /// Whether the client has announced the message's length.
+    is_exact: bool,
+    /// Lets the client be disconnected if it stalls within the message.
+    transfer: ClientTransfer,
+}
+
+impl Reservation {
+    /// Covers a message that has grown to `length` bytes.
+    fn grow(&mut self, length: usize) -> Result<(), Status> {
+        match &mut self.large {
+            None => self.call.grow_now(length),
+            Some(large) if self.is_exact => large.grow_now(REQUEST_COPIES * length),
+            // Only a few estimates fit into the pool, so exceeding them is safe. Later requests then wait longer.
+            Some(large) => {
+                large.overdraw(large.bytes().max(REQUEST_COPIES * length));
+                Ok(())
+            }
+        }
+    }
 }
 
 impl JsonRequests {
@@ -65,8 +85,7 @@ impl JsonRequests {
             scan: Scan::default(),
             has_ended: false,
             account: account.clone(),
-            small: account.permit(Lane::Calls),
-            large: LargeMemory::None,
+            memory: MessageMemory::None,
             converting: None,
             descriptor,
             max_bytes,
@@ -113,7 +132,7 @@ impl JsonRequests {
             ready!(self.poll_memory(context))?;
             let frame = ready!(Pin::new(&mut self.input).poll_frame(context)).transpose();
             match frame.map_err(|error| Status::invalid_argument(error.to_string()))? {
-                Some(frame) => self.append(&frame.into_data().unwrap_or_default()),
+                Some(frame) => self.append(&frame.into_data().unwrap_or_default())?,
                 None => self.has_ended = true,
             }
         }
@@ -124,39 +143,33 @@ impl JsonRequests {
         if self.buffer.is_empty() {
             // Free the buffer. A stream may last for months, and would otherwise keep the memory of its largest request.
             self.buffer = BytesMut::new();
-            self.small.overdraw(0);
         }
-        if matches!(self.large, LargeMemory::None) && self.buffer.len() > FREE_BYTES {
-            self.small.grow_now(self.buffer.capacity())?;
-            if self.buffer.len() > SMALL_BYTES {
-                self.start_waiting();
-            }
+        if matches!(self.memory, MessageMemory::None) && self.buffer.len() > FREE_BYTES {
+            self.start_waiting();
         }
-        if let LargeMemory::Waiting(waiting) = &mut self.large {
-            let admitted = ready!(waiting.as_mut().poll(context));
-            self.large = LargeMemory::None;
-            if let Some(permit) = admitted? {
-                self.large =
-                    LargeMemory::Held { permit, transfer: self.account.start_transfer(Lane::Requests) };
-                self.small.overdraw(0);
-            }
+        if let MessageMemory::Waiting(waiting) = &mut self.memory {
+            let reservation = ready!(waiting.as_mut().poll(context));
+            // Drop the finished future even after an error, because it must not be polled again.
+            self.memory = MessageMemory::None;
+            self.memory = MessageMemory::Reserved(reservation?);
         }
         Poll::Ready(Ok(()))
     }
 
     fn start_waiting(&mut self) {
-        let (account, length) =
-            (self.account.clone(), self.buffer.len() + body_length(&self.input, self.max_bytes));
-        self.large = LargeMemory::Waiting(Box::pin(async move { Ok(admit_body(&account, length).await?.1) }));
+        let (account, is_exact) = (self.account.clone(), self.input.size_hint().exact().is_some());
+        let length = self.buffer.len() + body_length(&self.input, self.max_bytes);
+        self.memory = MessageMemory::Waiting(Box::pin(async move {
+            let (call, large) = admit_body(&account, length).await?;
+            Ok(Reservation { call, large, is_exact, transfer: account.start_transfer(Lane::Requests) })
+        }));
     }
 
-    fn append(&mut self, data: &[u8]) {
+    fn append(&mut self, data: &[u8]) -> Result<(), Status> {
         self.buffer.extend_from_slice(data);
-        if let LargeMemory::Held { permit, transfer } = &mut self.large {
-            transfer.record_received(data.len());
-            // A message of unknown length may outgrow its permit. Later requests then wait longer.
-            permit.overdraw(permit.bytes().max(REQUEST_COPIES * self.buffer.len()));
-        }
+        let MessageMemory::Reserved(reservation) = &mut self.memory else { return Ok(()) };
+        reservation.transfer.record_received(data.len());
+        reservation.grow(self.buffer.len().min(self.max_bytes))
     }
 
     /// Converts the first `end` bytes of the buffer from JSON to a gRPC message.
@@ -166,9 +179,9 @@ impl JsonRequests {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<ConvertedMessage, Status>>> {
         let (text, descriptor) = (self.buffer.split_to(end), self.descriptor.clone());
-        let permit = match std::mem::replace(&mut self.large, LargeMemory::None) {
-            LargeMemory::Held { permit, .. } => Some(permit),
-            LargeMemory::None | LargeMemory::Waiting(_) => None,
+        let permit = match std::mem::replace(&mut self.memory, MessageMemory::None) {
+            MessageMemory::Reserved(reservation) => reservation.large,
+            MessageMemory::None | MessageMemory::Waiting(_) => None,
         };
         if permit.is_some() {
             // Copy the start of the next message, which would otherwise keep the large buffer allocated.

@@ -4,38 +4,66 @@
 mod frames;
 
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
-use futures_util::StreamExt;
+use bytes::Bytes;
 use http::header::{
     AUTHORIZATION, CONNECTION, HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
     UPGRADE,
 };
 use http::request::Parts;
 use http::{HeaderMap, Request, Response, StatusCode};
-use http_body::Frame;
-use http_body_util::{BodyExt, Full, StreamBody};
+use http_body::{Body, Frame, SizeHint};
+use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use prost_reflect::MethodDescriptor;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
 use super::Gateway;
-use super::requests::Input;
 use crate::api::front::body::ResponseBody;
 use crate::base::budget::{Account, Lane};
 use frames::{FrameReader, FrameWriter};
 
 /// The maximum size of a frame to the client. Each frame that a slow client takes shows that it has not stalled.
 const FRAME_BYTES: usize = 64 << 10;
+/// The maximum number of received chunks that wait for the call to read them.
+const MAX_QUEUED_CHUNKS: usize = 3;
 
-type Future = std::pin::Pin<
-    Box<dyn std::future::Future<Output = Result<(), Box<dyn std::error::Error + Send + Sync>>> + Send>,
->;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+type Future = Pin<Box<dyn std::future::Future<Output = Result<(), BoxError>> + Send>>;
+
+/// The bytes of the client's messages, as the body of a call. Its size hint is the remainder of the current message, so
+/// that the call reserves no more memory than that message needs.
+struct Messages {
+    chunks: mpsc::Receiver<(Bytes, Option<u64>)>,
+    remaining: Option<u64>,
+}
+
+impl Body for Messages {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let Some((chunk, remaining)) = ready!(self.chunks.poll_recv(context)) else {
+            return Poll::Ready(None);
+        };
+        self.remaining = remaining;
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.remaining.map(SizeHint::with_exact).unwrap_or_default()
+    }
+}
 
 /// Passes the future that serves a websocket to the connection's task, which runs it after the last HTTP response. It
 /// is stored in the extensions of each request that may upgrade the connection.
@@ -93,20 +121,19 @@ impl Gateway {
         method: MethodDescriptor,
         head: Parts,
         upgraded: OnUpgrade,
-    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    ) -> Result<(), BoxError> {
         let (reader, writer) = tokio::io::split(TokioIo::new(upgraded.await?));
         let (mut reader, writer) = (FrameReader::new(reader), FrameWriter::new(writer));
-        let (requests, input) = mpsc::channel(1);
+        let (requests, chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let read = async {
             while let Some(chunk) = reader.next_chunk(&writer).await? {
                 // Sending fails once a unary call has its request. Keep reading, in order to notice a disconnect.
-                drop(requests.send(chunk).await);
+                drop(requests.send((chunk, reader.remaining_in_message())).await);
             }
             Ok::<_, io::Error>(())
         };
         let write = async {
-            let input: Input =
-                StreamBody::new(ReceiverStream::new(input).map(Frame::data).map(Ok)).boxed_unsync();
+            let input = Messages { chunks, remaining: None }.boxed_unsync();
             let response = self.call_service(&method, input, &head).await;
             let body = response.unwrap_or_else(|status| super::error_response(&status)).into_body();
             send_responses(&writer, body, &method, Account::of(&head.extensions)).await

@@ -1,13 +1,15 @@
 //! Tests that a member stays within its memory limit while it has the permitted number of connections, in each protocol.
 //! The member runs in a cgroup, so the kernel kills it if it does not.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::time::timeout;
+use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::super::members::channel;
 use super::http_requests::{self, Protocol, SENT_BYTES};
@@ -24,6 +26,9 @@ const CONNECTIONS: usize = MEMORY_BYTES / (128 << 10) - 8;
 /// The size of the requests that complete. Together, they exceed the memory limit.
 const REQUEST_BYTES: usize = 140_000;
 const VALUE_BYTES: usize = 1_000_000;
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const CLOSED: &str = "decklog_memory_closed_connections_total";
+const REFUSED: &str = "decklog_memory_refusals_total";
 
 struct Member {
     server: Server,
@@ -49,22 +54,31 @@ impl Member {
     /// Lets all clients send a request at once, and keeps their connections until the last one has succeeded. A client
     /// repeats a request that is refused.
     async fn serve<T, E>(&self, call: impl AsyncFn() -> Result<T, E>) {
-        let client = async |_| loop {
-            if let Ok(connection) = call().await {
-                return connection;
+        let client = async |_| {
+            let mut attempts = interval(RETRY_INTERVAL);
+            attempts.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            loop {
+                attempts.tick().await;
+                if let Ok(connection) = call().await {
+                    return connection;
+                }
             }
         };
         let clients = (0..CONNECTIONS).map(client).collect::<FuturesUnordered<_>>().collect::<Vec<_>>();
         let idle = timeout(3 * LIMIT, clients).await.expect("all clients are served");
         self.check_peak("sending, and then idle");
         drop(idle);
-        self.wait_for_empty_pools().await;
+        until("all pools are empty", async || self.metric("decklog_memory_pool_used_bytes").await == 0.0)
+            .await;
     }
 
-    /// Lets all clients stall, until the member has disconnected one of them for it.
-    async fn stall<T>(&self, clients: &str, client: impl AsyncFn(usize) -> T) {
-        const CLOSED: &str = "decklog_memory_closed_connections_total";
-        let before = self.metric(CLOSED).await;
+    /// Lets all clients stall, until a metric reaches a count that shows the member's reaction.
+    async fn stall<T>(
+        &self,
+        clients: &str,
+        (metric, count): (&str, usize),
+        client: impl AsyncFn(usize) -> T,
+    ) {
         let mut stalled: FuturesUnordered<_> =
             (0..CONNECTIONS).map(async |number| client(number).await).collect();
         let run = async {
@@ -73,16 +87,9 @@ impl Member {
         };
         tokio::select! {
             () = run => {}
-            () = until(clients, async || self.metric(CLOSED).await > before) => {}
+            () = until(clients, async || self.metric(metric).await >= count as f64) => {}
         }
         self.check_peak(clients);
-        drop(stalled);
-        self.wait_for_empty_pools().await;
-    }
-
-    async fn wait_for_empty_pools(&self) {
-        until("all pools are empty", async || self.metric("decklog_memory_pool_used_bytes").await == 0.0)
-            .await;
     }
 
     /// Checks the highest memory use so far, which also covers machines on which the test cannot create a cgroup.
@@ -94,17 +101,19 @@ impl Member {
 }
 
 async fn check_http_clients(protocol: Protocol) {
-    let member = Member::start().await;
-    let (port, request) = (member.port, protocol.padded_request(REQUEST_BYTES));
-    member.serve(async || http_requests::call(port, &request).await).await;
+    let (member, request) = (Member::start().await, protocol.padded_request(REQUEST_BYTES));
+    member.serve(async || http_requests::call(member.port, &request).await).await;
 
-    let unfinished = protocol.unfinished_requests();
-    let send = async |number: usize| http_requests::stall(port, &unfinished[number % unfinished.len()]).await;
-    member.stall("stalled senders", send).await;
+    let (member, unfinished) = (Member::start().await, protocol.unfinished_requests());
+    let send =
+        async |number: usize| http_requests::stall(member.port, &unfinished[number % unfinished.len()]).await;
+    member.stall("stalled senders", (CLOSED, 1), send).await;
 
-    http_requests::call(port, &protocol.put(VALUE_BYTES)).await.expect("the put succeeds");
-    let get = protocol.get();
-    member.stall("stalled readers", async |_| http_requests::stall(port, &get).await).await;
+    let (member, get) = (Member::start().await, protocol.get());
+    http_requests::call(member.port, &protocol.put(VALUE_BYTES)).await.expect("the put succeeds");
+    member
+        .stall("stalled readers", (CLOSED, 1), async |_| http_requests::stall(member.port, &get).await)
+        .await;
 }
 
 #[tokio::test]
@@ -125,7 +134,7 @@ async fn v2_clients_stay_within_the_memory_limit() {
 #[tokio::test]
 async fn grpc_clients_stay_within_the_memory_limit() {
     let member = Member::start().await;
-    let (port, url) = (member.port, member.server.launch.client_url());
+    let url = member.server.launch.client_url();
     let range = pb::RangeRequest { key: vec![1; REQUEST_BYTES].into(), ..Default::default() };
     let call = async || {
         let mut kv = KvClient::new(channel(&url));
@@ -135,16 +144,19 @@ async fn grpc_clients_stay_within_the_memory_limit() {
 
     let put =
         pb::PutRequest { key: "large".into(), value: vec![1; VALUE_BYTES].into(), ..Default::default() };
-    let unfinished = plain(&put).slice(..SENT_BYTES);
+    let (member, unfinished) = (Member::start().await, plain(&put).slice(..SENT_BYTES));
     let send = async |number: usize| {
-        stalled::stall(port, 1, ([PUT, WATCH][number % 2], unfinished.clone()), false).await
+        stalled::stall(member.port, 1, ([PUT, WATCH][number % 2], unfinished.clone()), false).await
     };
-    member.stall("stalled senders", send).await;
+    member.stall("stalled senders", (CLOSED, 1), send).await;
 
-    KvClient::new(channel(&url)).put(put).await.expect("the put succeeds");
+    let member = Member::start().await;
+    KvClient::new(member.server.channel.clone()).put(put).await.expect("the put succeeds");
     let get = plain(&pb::RangeRequest { key: "large".into(), ..Default::default() });
     member
-        .stall("stalled readers", async |_| stalled::stall(port, 1, (RANGE, get.clone()), true).await)
+        .stall("stalled readers", (CLOSED, 1), async |_| {
+            stalled::stall(member.port, 1, (RANGE, get.clone()), true).await
+        })
         .await;
 }
 
@@ -157,7 +169,7 @@ async fn unfinished_headers_stay_within_the_memory_limit() {
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
     let http2 = [preface, frame(1), frame(9).repeat(14)].concat();
     let send = async |number: usize| http_requests::stall(member.port, [&http1, &http2][number % 2]).await;
-    member.stall("unfinished headers", send).await;
+    member.stall("unfinished headers", (REFUSED, CONNECTIONS / 4), send).await;
 }
 
 /// One HTTP/2 connection can carry any number of requests, so the limit on connections does not bound them.
@@ -169,7 +181,7 @@ async fn unfinished_streams_of_one_connection_are_refused() {
     let gzip = [("content-type", "application/grpc"), ("grpc-encoding", "gzip")];
     for (path, headers, body) in [("/v3/lease/keepalive", &[][..], json), (WATCH, &gzip[..], compressed)] {
         let request = (path, Bytes::from(body));
-        let refusals = || member.metric("decklog_memory_refusals_total");
+        let refusals = || member.metric(REFUSED);
         let before = refusals().await;
         tokio::select! {
             error = stalled::stall_with(member.port, 2000, request, headers, false) => panic!("{path}: {error}"),

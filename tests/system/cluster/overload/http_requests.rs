@@ -101,7 +101,8 @@ pub async fn call(port: u16, request: &[u8]) -> io::Result<TcpStream> {
 /// Sends bytes on a new connection, and then neither sends nor reads. Never returns.
 pub async fn stall(port: u16, bytes: &[u8]) {
     let socket = TcpSocket::new_v4().expect("a socket");
-    // With the default sizes, the kernel would take a whole response off the server's hands.
+    // With loopback's large segments and buffers, the kernel would take a whole response off the server's hands.
+    socket2::SockRef::from(&socket).set_tcp_mss(1400).expect("the size is valid");
     socket.set_recv_buffer_size(4 << 10).expect("the size is valid");
     let mut socket = socket.connect((Ipv4Addr::LOCALHOST, port).into()).await.expect("the server listens");
     // The server may refuse the request before it has arrived, so ignore the result.

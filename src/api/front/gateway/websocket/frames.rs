@@ -23,6 +23,8 @@ pub struct FrameReader {
     buffer: BytesMut,
     /// The number of payload bytes of the current frame that have not been taken yet.
     remaining: u64,
+    /// Whether the current frame is the last of its message.
+    is_final: bool,
     /// The current frame's masking key, rotated so that its first byte applies to the next payload byte.
     mask: [u8; 4],
 }
@@ -38,7 +40,13 @@ struct Output {
 
 impl FrameReader {
     pub fn new(socket: ReadHalf<TokioIo<Upgraded>>) -> Self {
-        Self { socket, buffer: BytesMut::with_capacity(BUFFER_BYTES), remaining: 0, mask: [0; 4] }
+        Self {
+            socket,
+            buffer: BytesMut::with_capacity(BUFFER_BYTES),
+            remaining: 0,
+            is_final: false,
+            mask: [0; 4],
+        }
     }
 
     /// Returns the next bytes of the client's messages, or `None` once it has closed the websocket. Message boundaries
@@ -70,6 +78,11 @@ impl FrameReader {
         Ok(Some(self.take_payload()))
     }
 
+    /// Returns how many bytes of the current message follow the latest chunk, or `None` if more frames may follow.
+    pub fn remaining_in_message(&self) -> Option<u64> {
+        self.is_final.then_some(self.remaining)
+    }
+
     async fn begin_frame(&mut self) -> io::Result<OpCode> {
         loop {
             let mut cursor = Cursor::new(&self.buffer[..]);
@@ -85,7 +98,7 @@ impl FrameReader {
             let mask = header.mask.filter(|_| is_valid);
             self.mask =
                 mask.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "invalid websocket frame"))?;
-            self.remaining = length;
+            (self.remaining, self.is_final) = (length, header.is_final);
             return Ok(header.opcode);
         }
     }
