@@ -36,7 +36,7 @@ class StandbyPage(PageTest):
         (voter,) = self.machine.cluster("a")
         standby = self.machine.standby("d", [voter], "--enable-ui")
         self.driver.get(self.machine.ui(voter))
-        self.see("No details for d: a standby does not advertise a client URL", ".note")
+        self.see_row(r"standby up Decklog")
         self.see("Healthy 1 of 1 member,", ".tile")
         self.driver.get(standby.page)
         self.see("Standby lag", ".tile")
