@@ -48,6 +48,25 @@ async fn pages_of_other_sites_are_refused_by_default() {
     }
 }
 
+/// A browser sends no `Origin` with a GET request for the page's own host.
+#[tokio::test]
+async fn a_rebound_page_cannot_read_v2_keys() {
+    const BROWSER: &str = "Host: other.example:2379\r\nAccept-Language: en";
+    let server = Server::start(decklog_program(), &["--enable-v2"]).await;
+    for (call, headers, status) in [
+        ("GET /v2/keys/", BROWSER, 421),
+        ("GET /health", BROWSER, 200),
+        ("GET /v2/keys/", "Host: 127.0.0.1:2379\r\nAccept-Language: en", 200),
+        // Clients that are not browsers: most, and Node.js.
+        ("GET /v2/keys/", "Host: other.example:2379", 200),
+        ("GET /v2/keys/", "Host: other.example:2379\r\nAccept-Language: *\r\nSec-Fetch-Mode: cors", 200),
+    ] {
+        assert_eq!(send(&server, call, headers), status, "{call} {headers}");
+    }
+    let server = Server::start(decklog_program(), &["--enable-v2", "--host-whitelist=other.example"]).await;
+    assert_eq!(send(&server, "GET /v2/keys/", BROWSER), 200);
+}
+
 #[tokio::test]
 async fn own_pages_and_other_clients_are_served_by_default() {
     let flags = ["--enable-ui", "--advertise-client-urls=http://Store.example:2379"];

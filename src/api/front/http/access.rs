@@ -68,7 +68,8 @@ impl HttpAccess {
         if !caller.is_secure {
             self.check_host(request)?;
         }
-        let Some(origin) = request.headers().get(ORIGIN).filter(|origin| !self.lists(origin)) else {
+        let origin = request.headers().get(ORIGIN).cloned().or_else(|| implied_origin(request));
+        let Some(origin) = origin.filter(|origin| !self.lists(origin)) else {
             return Ok(());
         };
         // Browsers send `Sec-Fetch-Site` only over TLS and to loopback addresses, so never after DNS rebinding. It
@@ -127,6 +128,18 @@ impl AccessRefusal {
             ),
         }
     }
+}
+
+/// Returns the origin that a browser omits when a page reads v2 keys from its own host, as it does after DNS rebinding.
+/// A browser always sends `Accept-Language`. It sends `Sec-Fetch-Mode` only over TLS and to loopback names, whereas
+/// Node.js, which imitates a browser, sends it everywhere.
+fn implied_origin<B>(request: &Request<B>) -> Option<HeaderValue> {
+    let has = |name| request.headers().contains_key(name);
+    let may_be_rebound = request.uri().path().starts_with("/v2/")
+        && has("accept-language")
+        && !has("sec-fetch-mode")
+        && !has("sec-fetch-site");
+    may_be_rebound.then(|| HeaderValue::try_from(format!("http://{}", authority(request))).ok())?
 }
 
 /// Returns the host and port to which a request is addressed.
