@@ -150,8 +150,10 @@ pub(super) fn check_protection(
     {
         return Err(Error::MisspeltBackupKey(name.to_owned()));
     }
-    // An existing member may already have users. Bitnami's images, whose scripts create them, set BITNAMI_APP_NAME.
+    // An existing member may already have users, and a joining one receives those of its cluster. Bitnami's images,
+    // whose scripts create them, set BITNAMI_APP_NAME.
     if is_new
+        && !(config.member.joins || config.member.rejoins)
         && features.root_password_file.is_none()
         && names().all(|name| name != "BITNAMI_APP_NAME")
         && let Some(name) = names().find(|name| BITNAMI_PASSWORDS.contains(name))

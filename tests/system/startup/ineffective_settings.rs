@@ -42,6 +42,9 @@ fn a_variable_that_only_seems_to_protect_the_data_is_refused() {
     for name in ["ETCD_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD_FILE"] {
         assert!(is_refused("--name=a", &[name], false));
         assert!(!is_refused("--name=a", &[name], true), "an existing member starts");
+        for joins in ["--initial-cluster-state=existing", "--rejoin"] {
+            assert!(!is_refused(joins, &[name], false), "{joins}");
+        }
         assert!(!is_refused("--name=a", &[name, "BITNAMI_APP_NAME"], false));
         assert!(!is_refused("--initial-root-password-file=password", &[name], false));
     }
