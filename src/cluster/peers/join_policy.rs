@@ -10,7 +10,7 @@ use tokio::task::spawn_blocking;
 use tonic::Status;
 
 use crate::cluster::leader::Leader;
-use crate::config::{Config, Url};
+use crate::config::Config;
 use crate::net::Tls;
 use crate::state::auth::Auth;
 use crate::state::members::size;
@@ -34,9 +34,8 @@ pub struct JoinPolicy {
 impl JoinPolicy {
     pub(crate) fn new(config: &Config, auth: Auth, peer_tls: Tls, client_tls: Tls) -> Self {
         let member = &config.member;
-        // A member that restarts without `auto` keeps `--initial-cluster` only as text.
-        let pairs = member.ignored_list.iter().flat_map(|list| list.text.split(','));
-        let ignored = pairs.filter_map(|pair| Some(Url::parse(pair.split_once('=')?.1).ok()?.to_string()));
+        // A member that restarts without `auto` keeps `--initial-cluster` only in `ignored_list`.
+        let ignored = member.ignored_list.iter().flat_map(|list| list.urls.iter().cloned());
         let initial = member.initial.iter().flat_map(|initial| initial.peer_urls.iter().cloned());
         Self {
             auth,
