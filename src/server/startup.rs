@@ -125,6 +125,7 @@ impl Startup {
             Opening::Opened(_, time) => time,
             _ => directory::wal_written_at(config),
         };
+        let is_new = matches!(opening, Opening::New(_));
         let (wal, store) = match opening {
             Opening::Opened(opened, _) => *opened,
             Opening::Existing => match restored {
@@ -144,6 +145,9 @@ impl Startup {
         ignored_list::check(config, &wal, &store)?;
         self.decider.mark_running(stored_view(wal.data_dir.identity(), wal.data_dir.known()));
         self.decider.persisted.member.record_last_write(directory::last_write(&wal, &store, written_at));
+        if is_new && config.member.force_new_cluster {
+            self.record_unused_force().await?;
+        }
         self.record_restored_checksum(&wal, &store).await?;
         if self.status.is_auto() {
             self.create_vote_file(&wal.data_dir).await;

@@ -75,8 +75,8 @@ pub(crate) struct MemberRecord {
     /// This member has requested its own removal, because its WAL is damaged.
     #[serde(rename = "has_resigned")]
     pub requested_removal: bool,
-    /// Set while `--force-new-cluster` has stayed in the flags since it acted or was refused, outside auto mode. Holds
-    /// the IDs of the peers that had run when it acted, and no ID after a refusal.
+    /// Set while `--force-new-cluster` has stayed in the flags since an earlier startup, outside auto mode. Holds the
+    /// IDs of the peers that had run when it acted, and no ID if it did not act.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peers_before_force: Option<BTreeSet<u64>>,
     /// The checksum of the data that this member was restored with, taken at its first startup.

@@ -102,8 +102,8 @@ pub(crate) enum Wait {
     ForceDeferred(String),
     #[error(
         "--force-new-cluster is refused, because the cluster still has a quorum, and both sides would accept writes: \
-        the voter at {0} is responding. Remove the flag. To keep only this member's data, stop all other members, \
-        and {FORCE_AGAIN}"
+        the voter at {0} is responding. If this is a copy of a member's data, use decklog rescue instead. \
+        Otherwise, remove the flag. To keep only this member's data, stop all other members, and {FORCE_AGAIN}"
     )]
     ForceBesideQuorum(String),
     #[error(

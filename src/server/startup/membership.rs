@@ -113,16 +113,21 @@ impl Startup {
     /// Refuses `--force-new-cluster` while the other members have a quorum, because they would keep serving beside this
     /// one. Records the outcome, so that a flag that stays set cannot act later, when they merely fail to respond.
     async fn admit_force(&mut self, view: &ClusterView, wal: &OpenedLog) -> Result<(), Error> {
-        let serving = start::serving_voter(view, &self.tls).await;
-        let record = &mut self.decider.persisted.member;
-        if let Some(url) = serving {
-            record.peers_before_force = Some(BTreeSet::new());
-            self.save_state().await?;
+        if let Some(url) = start::serving_voter(view, &self.tls).await {
+            self.record_unused_force().await?;
             return Err(Error::startup_refused(Wait::ForceBesideQuorum(url).to_string()));
         }
         // The next startup compares this record with the metadata files, so it must come from them too.
         let stored = stored_view(wal.data_dir.identity(), wal.data_dir.known());
+        let record = &mut self.decider.persisted.member;
         (record.peers_before_force, record.damage) = (Some(stored.peers_that_ran()), None);
+        self.save_state().await
+    }
+
+    /// Records that `--force-new-cluster` is set but has not acted, because it was refused or the member is new. A
+    /// configuration that all members share would otherwise split the cluster when they restart together.
+    pub(super) async fn record_unused_force(&mut self) -> Result<(), Error> {
+        self.decider.persisted.member.peers_before_force = Some(BTreeSet::new());
         self.save_state().await
     }
 

@@ -138,6 +138,25 @@ async fn a_forgotten_flag_does_not_fork_the_data() {
     }
 }
 
+/// The flag is still in a configuration that all members share when a member is created, so it never acts there.
+#[tokio::test]
+async fn a_flag_that_was_set_on_an_empty_member_does_not_fork_the_data() {
+    let mut options = Options::without_reconfig_check(0);
+    options.flags.push(FORCE_NEW_CLUSTER.to_owned());
+    let mut cluster = Cluster::start_with(2, options).await;
+    let (joined, url) = cluster.prepare_member().await;
+    add_despite_elections(&cluster, 0, &url, false).await.expect("the member is added");
+    cluster.launch(joined).await;
+    check_write_and_read(&cluster, joined, 0).await;
+    (0..3).for_each(|member| cluster.kill(member));
+    cluster.launch_all().await;
+    for member in 0..3 {
+        assert!(cluster.log(member).contains(IGNORED), "{}", cluster.log(member));
+        assert_eq!(list_members(&cluster, member).await.len(), 3);
+    }
+    check_write_and_read(&cluster, joined, 0).await;
+}
+
 #[tokio::test]
 async fn a_second_quorum_loss_needs_one_start_without_the_flag() {
     const REMEDY: &str = "once without the flag, which needs no quorum, and then with it";
