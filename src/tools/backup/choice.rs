@@ -4,17 +4,14 @@
 use super::OpenBackup;
 use super::times::{self, describe_point};
 use crate::backup::{
-    self, BackupSummary, Bounds, CLOCK_TOLERANCE, ClockRegression, REVISION_STEP, Replay, RestoreChoice,
-    RestorePoint, RestoreTarget, Timeline, TimelineSummary,
+    self, Bounds, CLOCK_TOLERANCE, ClockRegression, REVISION_STEP, Replay, RestoreChoice, RestorePoint,
+    RestoreTarget, Timeline,
 };
 use crate::tools::terminal;
 
 /// This machine's clock may lag the members' clocks by this many microseconds before their timestamps count as being in
 /// the future.
 const LOCAL_CLOCK_TOLERANCE: i64 = 60 * CLOCK_TOLERANCE;
-/// A running cluster extends its timeline within three minutes, even if it is idle and its writer fails. One that has
-/// not done so for this many microseconds, while its successor did, has stopped.
-const SILENCE_OF_STOPPED_CLUSTER: i64 = 300 * 1_000_000;
 const BY_REVISION: &str = "find the revision with decklog backup changes, and pass it as --revision";
 
 /// How the user selected a restore point: by default, or with `--revision`, `--time` or `--point`.
@@ -242,47 +239,12 @@ impl PointSelector {
     }
 }
 
-/// Chooses among the timelines in `summary` as a new cluster would, with one exception.
-///
-/// A timeline with other initial members than its predecessor comes from a recovery on new hosts, or from a test
-/// cluster. Initial members tell these apart by their own flags, but a drill or dry run has no such flags. It accepts
-/// the newest timeline once the earlier clusters have evidently stopped, and says so.
-fn choose(backup: &OpenBackup, summary: &BackupSummary) -> RestoreChoice {
-    let choice = summary.choose(backup.initial_cluster_hash, None);
-    let Some((newest, earlier)) = summary.timelines.split_last() else { return choice };
-    let is_stopped_stranger = |old: &TimelineSummary| {
-        let silence =
-            newest.extent.zip(old.extent).map(|((_, new), (_, old))| new.time.saturating_sub(old.time));
-        silence >= Some(SILENCE_OF_STOPPED_CLUSTER)
-            && old
-                .origin
-                .as_ref()
-                .is_none_or(|origin| origin.initial_cluster_hash != backup.initial_cluster_hash)
-    };
-    if matches!(choice, RestoreChoice::Doubt { .. })
-        && earlier.iter().all(is_stopped_stranger)
-        && let accepted @ RestoreChoice::Target(_) = choose_as_newest_cluster(summary)
-    {
-        terminal::print_error(&format!(
-            "Note:   timeline {} replaced a cluster with other initial members. If it is only a test cluster, choose \
-             another with --timeline",
-            newest.number
-        ));
-        return accepted;
-    }
-    choice
-}
-
-/// Chooses among the timelines in `summary` as the cluster that wrote the newest one would.
-fn choose_as_newest_cluster(summary: &BackupSummary) -> RestoreChoice {
-    let origin = summary.timelines.last().and_then(|newest| newest.origin.as_ref());
-    summary.choose(origin.map_or(0, |origin| origin.initial_cluster_hash), None)
-}
-
-/// Returns the newest timeline. Fails with a list of the candidates if it cannot be restored to its end, or may not
-/// have superseded all others.
+/// Returns the newest timeline if a new cluster that bootstraps from this backup would also choose it automatically.
+/// Fails with a list of the candidates if that timeline cannot be restored to its end, or may not have superseded all
+/// others.
 fn newest_timeline(backup: &OpenBackup) -> Result<&Timeline, Error> {
-    let RestoreChoice::Doubt { reasons, .. } = choose(backup, &backup.summary) else {
+    let RestoreChoice::Doubt { reasons, .. } = backup.summary.choose(backup.initial_cluster_hash, None)
+    else {
         return Ok(backup.timelines.last().expect("an open backup has a timeline"));
     };
     let (mut verified, mut text) = (backup.summary.clone(), String::new());
@@ -331,10 +293,13 @@ fn successive_timeline_at<'a>(
     summary
         .timelines
         .retain(|timeline| candidates.iter().any(|candidate| candidate.number == timeline.number));
-    // For a time in the original timeline, it does not matter whether a later cluster is a recovery or only a test.
-    let is_original = timeline.number == candidates[0].number;
-    let choice = if is_original { choose_as_newest_cluster(&summary) } else { choose(backup, &summary) };
-    Ok(matches!(choice, RestoreChoice::Target(_)).then_some(timeline))
+    // For a time in the original timeline, it does not matter whether a later cluster is a recovery or only a test, so
+    // its other initial members raise no doubt.
+    let initial_cluster_hash = match summary.timelines.last().and_then(|newest| newest.origin.as_ref()) {
+        Some(origin) if timeline.number == candidates[0].number => origin.initial_cluster_hash,
+        _ => backup.initial_cluster_hash,
+    };
+    Ok(matches!(summary.choose(initial_cluster_hash, None), RestoreChoice::Target(_)).then_some(timeline))
 }
 
 /// Returns advice on how to proceed after a defect or gap. `last` is the last restore point that was replayed

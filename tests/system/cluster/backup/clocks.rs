@@ -186,20 +186,22 @@ async fn verify_fails_for_a_backup_that_has_stopped() {
     verify(&[]).await.fails_with(&old);
 }
 
+/// Production's backup has stopped, and a drill writes to its target. That looks exactly like a recovery on other hosts.
 #[tokio::test]
-async fn a_recovery_on_other_hosts_needs_no_timeline_once_the_old_cluster_has_stopped() {
+async fn a_drill_after_a_stopped_backup_is_restored_only_on_request() {
     let backup = Backup::in_dir();
-    let Some((old_member, before)) = write_three_days_ago(&backup).await else { return };
-    let server = recover_on_another_host(&backup).await;
-    put(&server, "key", "new").await;
+    let Some((production, before)) = write_three_days_ago(&backup).await else { return };
+    let drill = recover_on_another_host(&backup).await;
+    put(&drill, "key", "new").await;
     let after = now();
-    backup.wait_until_saved(2, put(&server, "key", "later").await).await;
-    let second = [", timeline 2, keys: 1", "If it is only a test cluster"];
-    backup.restore(&["--dry-run"]).await.succeeds_with(&second);
-    backup.restore(&["--dry-run", "--time", &after]).await.succeeds_with(&second);
+    backup.wait_until_saved(2, put(&drill, "key", "later").await).await;
+    let choose = ["choose one with --timeline"];
+    backup.restore(&["--dry-run"]).await.fails_with(&choose);
+    backup.restore(&["--dry-run", "--time", &after]).await.fails_with(&choose);
+    backup.run(&["open", "URL", "--", "true"]).await.fails_with(&choose);
+    backup.restore_member(&production, &["--dry-run"]).await.fails_with(&choose);
+    backup.restore(&["--dry-run", "--timeline=2"]).await.succeeds_with(&[", timeline 2, keys: 1"]);
     backup.restore(&["--dry-run", "--time", &before]).await.succeeds_with(&["Found:  revision 2 "]);
-    // The old cluster's own members must not be restored from a timeline that may be a test.
-    backup.restore_member(&old_member, &["--dry-run"]).await.fails_with(&["choose one with --timeline"]);
 }
 
 /// The new cluster has writes before its first full backup, so nothing proves when it started.
