@@ -56,12 +56,35 @@ async fn changes_to_authentication_are_saved_or_reported() {
     assert_eq!(calls(&source, "Snapshot").await, 3.0);
 }
 
-/// A proxy hides the cluster's version, so other members may run etcd 3.4, which can panic on AuthStatus.
+/// A proxy does not serve `/version`, like a member with `--listen-client-http-urls`. No name changes here.
+#[tokio::test]
+async fn enabled_authentication_is_saved_from_etcd_3_5_without_its_version_page() {
+    let Some(etcd) = peer_or_skip("a follower of an old etcd", "etcd-oldest") else { return };
+    let (source, backup) = (Server::start(&etcd, &[]).await, empty_target());
+    ctl(&source, "user add root:secret").await;
+    ctl(&source, "user grant-role root root").await;
+    put(&source, "key", "value").await;
+    let proxy = Proxy::grpc(&[source.launch.client_url()], &[]).await;
+    let follower = Follower::start(&backup, &proxy.url(), &["--user=root:secret"]).await;
+    ctl(&source, "auth enable").await;
+    follower.wait_for_full_backups(2).await;
+    follower.stop().await;
+    assert!(calls(&source, "AuthStatus").await > 0.0);
+}
+
+/// During a downgrade behind a proxy, other members may run etcd 3.4, which can panic on AuthStatus.
 #[tokio::test]
 async fn user_lists_are_compared_if_a_member_may_be_too_old() {
     let Some(etcd) = peer_or_skip("a follower of an old etcd", "etcd-oldest") else { return };
     let (source, backup) = (Server::start(&etcd, &[]).await, empty_target());
     ctl(&source, "user add first:secret").await;
+    // This etcd starts the downgrade, but never answers that request.
+    let endpoint = format!("--endpoints={}", source.launch.client_url());
+    until("the downgrade has started", async || {
+        let enabling = ["ctl", &endpoint, "--command-timeout=2s", "downgrade", "enable", "3.4"];
+        backup.run(&enabling).await.text.contains("downgrade job in progress")
+    })
+    .await;
     put(&source, "key", "value").await;
     let proxy = Proxy::grpc(&[source.launch.client_url()], &[]).await;
     let follower = Follower::start(&backup, &proxy.url(), &[]).await;

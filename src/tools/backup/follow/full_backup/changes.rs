@@ -17,7 +17,10 @@ use crate::cluster::backup_writer::{BackupMonitor, TICK};
 use crate::tools::backup::follow::connection::Connection;
 use crate::tools::backup::follow::error::SourceError;
 use crate::tools::backup::follow::feed::Feed;
-use crate::wire::etcdserverpb::{AuthRoleListRequest, AuthStatusRequest, AuthUserListRequest, StatusRequest};
+use crate::wire::etcdserverpb::downgrade_request::DowngradeAction;
+use crate::wire::etcdserverpb::{
+    AuthRoleListRequest, AuthStatusRequest, AuthUserListRequest, DowngradeRequest, StatusRequest,
+};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Some programs change users constantly, so the pause between two requests doubles up to this limit. It is reset after
@@ -110,7 +113,7 @@ impl Comparison {
 
     async fn check(&self, feed: &Feed) -> Result<(), SourceError> {
         let (connection, users) = (&feed.connection, &self.outline.users);
-        // Members serve their version over HTTP, and gRPC proxies do not.
+        // An endpoint that serves its version over HTTP is a member, and not a gRPC proxy.
         let cluster_version = connection.cluster_version().await;
         let has_first_key = self.outline.empty_at.is_some_and(|revision| feed.revision() > revision);
         self.needs_key_check.fetch_or(has_first_key && cluster_version.is_none(), Ordering::Relaxed);
@@ -145,15 +148,20 @@ impl RequestPause {
 }
 
 /// Checks whether all members run etcd 3.5 or later. AuthStatus is a raft entry, on which older members can panic.
-/// Without the cluster's version, one member's must do: the others are at most one minor version behind it.
+///
+/// A proxy does not serve the cluster's version, and neither does a member with `--listen-client-http-urls`. The other
+/// members are at most one minor version behind the one that answers. If that runs 3.5, validating a downgrade to 3.4
+/// settles the question: it changes nothing, and succeeds only if the cluster's version is 3.5.
 async fn has_auth_status(
     connection: &Connection,
     cluster_version: Option<&str>,
 ) -> Result<bool, SourceError> {
-    Ok(match cluster_version {
-        Some(version) => is_at_least(version, (3, 5)),
-        None => is_at_least(&connection.call(StatusRequest {}).await?.version, (3, 6)),
-    })
+    if let Some(version) = cluster_version {
+        return Ok(is_at_least(version, (3, 5)));
+    }
+    let validation = DowngradeRequest { action: DowngradeAction::Validate.into(), version: "3.4".to_owned() };
+    Ok(is_at_least(&connection.call(StatusRequest {}).await?.version, (3, 6))
+        || connection.call(validation).await.is_ok())
 }
 
 fn is_at_least(version: &str, minimum: (u32, u32)) -> bool {
