@@ -36,7 +36,7 @@ use super::protocol_detection::{self, DetectedProtocol, RewoundStream};
 use super::unsent::ChargedBody;
 use super::write_batching::{BatchedStream, Cork, FlushHandle, batch_writes};
 use crate::api::rpc::Caller;
-use crate::base::budget::Account;
+use crate::base::budget::{Account, Lane};
 use crate::base::memory;
 use crate::base::recent_warnings::RecentWarnings;
 use crate::net::tls::HandshakeError;
@@ -279,7 +279,7 @@ async fn serve_http1<S: AsyncRead + AsyncWrite + Cork + Unpin + Send + 'static>(
     let slot = close_signal.slot;
     let upgrade_task = UpgradeTask::default();
     let (input, writer) = tokio::io::split(stream);
-    let input = ClientInput::new(input);
+    let input = ClientInput::new(input, account.permit(Lane::Calls));
     let stream = tokio::io::join(input.clone(), writer);
     let service = service_fn(|mut request: Request<Incoming>| {
         slot.set_http1();

@@ -12,6 +12,8 @@ use bytes::{Buf, BytesMut};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, ReadBuf};
 
+use crate::base::budget::Permit;
+
 /// The maximum number of bytes to read ahead from an HTTP/1 connection while checking for a disconnect. A disconnect
 /// that follows more unread bytes is not detected.
 const MAX_AHEAD_BYTES: usize = 31 << 10;
@@ -28,17 +30,19 @@ struct ReadAhead {
     stream: Pin<Box<dyn AsyncRead + Send>>,
     /// Bytes that were read ahead while checking for a disconnect, and that hyper has not consumed yet.
     unread: BytesMut,
+    /// Covers `unread`. Reading ahead stops if the memory is not available.
+    permit: Permit,
 }
 
 impl ClientInput {
-    pub fn new(stream: impl AsyncRead + Send + 'static) -> Self {
-        Self(Arc::new(Mutex::new(ReadAhead { stream: Box::pin(stream), unread: BytesMut::new() })))
+    pub fn new(stream: impl AsyncRead + Send + 'static, permit: Permit) -> Self {
+        Self(Arc::new(Mutex::new(ReadAhead { stream: Box::pin(stream), unread: BytesMut::new(), permit })))
     }
 
     /// Returns `Ready` once the connection is closed or broken.
     pub fn poll_hang_up(&self, context: &mut Context<'_>) -> Poll<()> {
-        let ReadAhead { stream, unread } = &mut *self.0.lock();
-        while unread.len() < MAX_AHEAD_BYTES {
+        let ReadAhead { stream, unread, permit } = &mut *self.0.lock();
+        while unread.len() < MAX_AHEAD_BYTES && permit.try_resize(unread.capacity()) {
             let mut storage = [0; 1024];
             let mut chunk = ReadBuf::new(&mut storage);
             if ready!(stream.as_mut().poll_read(context, &mut chunk)).is_err() || chunk.filled().is_empty() {
@@ -58,9 +62,10 @@ impl AsyncRead for ClientInput {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let ReadAhead { stream, unread } = &mut *self.0.lock();
+        let ReadAhead { stream, unread, permit } = &mut *self.0.lock();
         if unread.is_empty() {
             *unread = BytesMut::new();
+            permit.overdraw(0);
             let mut part =
                 ReadBuf::new(buffer.initialize_unfilled_to(buffer.remaining().min(MAX_READ_BYTES)));
             ready!(stream.as_mut().poll_read(context, &mut part))?;

@@ -27,6 +27,7 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
 use super::Gateway;
 use crate::api::front::body::ResponseBody;
+use crate::api::front::hang_up::ClientInput;
 use crate::base::budget::{Account, Lane};
 use frames::{FrameReader, FrameWriter};
 
@@ -111,6 +112,8 @@ impl Gateway {
         // Remove the `UpgradeTask` from the request. The future stored in it owns the request head, so leaving it would
         // create a reference cycle.
         let upgrade_task = request.extensions_mut().remove::<UpgradeTask>().unwrap_or_default();
+        // Reading the frames already reveals a disconnect, so the call need not read ahead for that.
+        request.extensions_mut().remove::<ClientInput>();
         let (method, (head, _)) = (method.clone(), request.into_parts());
         *upgrade_task.0.lock() = Some(Box::pin(self.serve_websocket(method, head, upgraded)));
         response

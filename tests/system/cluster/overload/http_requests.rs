@@ -50,12 +50,12 @@ impl Protocol {
         }
     }
 
-    /// The first `SENT_BYTES` of large requests, for a unary call and for a stream.
+    /// The first `SENT_BYTES` of large requests, for a unary call and for streams.
     pub fn unfinished_requests(self) -> Vec<Vec<u8>> {
         let body = format!(r#"{{"key":"{}"#, "a".repeat(DECLARED_BYTES));
         let mut requests = match self {
             Self::V2 => vec![v2("PUT", &body)],
-            _ => vec![self.json("kv/put", &body), self.json("lease/keepalive", &body)],
+            _ => ["kv/put", "lease/keepalive", "watch"].map(|path| self.json(path, &body)).to_vec(),
         };
         requests.iter_mut().for_each(|request| request.truncate(SENT_BYTES));
         requests
