@@ -239,7 +239,7 @@ pub(crate) async fn start_on(
     let listeners = open::listeners(&config.listen, &server_tls, bound)?;
     let metrics = Metrics::new(config.extensive_metrics);
     let mut startup = Startup::new(&config, &server_tls.peers, metrics.clone());
-    let early = EarlyResponders::start(&listeners, &metrics, &startup.status, config.raft.request_timeout())?;
+    let early = EarlyResponders::start(&listeners, &metrics, &startup.status, &config)?;
     observers::log_start(&config, memory_limit);
     startup.status.report_to_systemd(config.notify_socket.clone());
     if let Some(discovery) = &config.discovery {

@@ -247,7 +247,9 @@ impl Decider {
             unopened_reason,
             moved_to: None,
             initial_members: if reports_initial { self.flags.initial_members.clone() } else { Vec::new() },
-            may_force: self.member().is_some() && (self.flags.force_new_cluster || has_usable_code),
+            may_force: self
+                .member()
+                .is_some_and(|local| self.has_usable_force_flag(local) || has_usable_code),
             is_misplaced,
             has_standby_flag: self.flags.is_standby,
         }
@@ -286,6 +288,13 @@ impl Decider {
         self.found_damage.iter().chain(&self.persisted.member.damage).max_by_key(|damage| damage.part)
     }
 
+    /// Returns whether `--force-new-cluster` is set, and is neither left over nor refused since an earlier startup.
+    fn has_usable_force_flag(&self, local: &LocalMember) -> bool {
+        let record = &self.persisted.member;
+        let is_spent = record.has_refused_force_flag || record.has_leftover_force(&local.view);
+        self.flags.force_new_cluster && !(self.flags.fixed_state.is_some() && is_spent)
+    }
+
     /// Returns the one-time code in `--continue-alone`, unless it was invalidated or is for a member with another name.
     fn unspent_code(&self) -> Option<&String> {
         let is_spent = self.flags.recovery_code == self.persisted.member.spent_code;
@@ -311,7 +320,10 @@ impl Decider {
         let is_waived = |damage: &Damage| damage.part != DamagedPart::Wal || damage.may_be_transient;
         self.persisted.member.damage.take_if(|damage| self.flags.fixed_state.is_some() && is_waived(damage));
         let is_starting = self.local.as_ref().is_some_and(|local| local.state != DataState::Running);
-        self.persisted.member.peers_before_force.take_if(|_| is_starting && !self.flags.force_new_cluster);
+        if is_starting && !self.flags.force_new_cluster {
+            self.persisted.member.peers_before_force = None;
+            self.persisted.member.has_refused_force_flag = false;
+        }
         let is_copy =
             !self.persisted.chosen_for_urls.is_empty() && self.persisted.chosen_for_urls != self.flags.urls;
         if self.member().is_none() && self.flags.fixed_state.is_none() {

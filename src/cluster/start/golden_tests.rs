@@ -141,6 +141,7 @@ fn persisted_state() {
         }),
         requested_removal: true,
         peers_before_force: Some([18].into()),
+        has_refused_force_flag: true,
         restored_checksum: Some(19),
     };
     let state = PersistedState {
@@ -158,7 +159,7 @@ fn persisted_state() {
             "resumed":[8],"quiet_backup":{"segments":9,"since":10,"process":11,"has_other_writer":true},
             "offer":{"entry":[12,13],"since":14,"withdrawals":15},"spent_code":"c","was_refused":true,
             "unfinished":"Force","damage":{"part":"Log","cause":"d","may_have_passed":true,"needed_entry":16},
-            "has_resigned":true,"peers_before_force":[18],"restored_checksum":19},
+            "has_resigned":true,"peers_before_force":[18],"has_refused_force_flag":true,"restored_checksum":19},
         "repairs":[17]}"#;
     assert_round_trip(&state, &expand(expected));
 }

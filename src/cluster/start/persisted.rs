@@ -76,9 +76,13 @@ pub(crate) struct MemberRecord {
     #[serde(rename = "has_resigned")]
     pub requested_removal: bool,
     /// Set while `--force-new-cluster` has stayed in the flags since an earlier startup, outside auto mode. Holds the
-    /// IDs of the peers that had run when it acted, and no ID if it did not act.
+    /// IDs of the peers that had run when it acted, and no ID if it was set when the member was created.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peers_before_force: Option<BTreeSet<u64>>,
+    /// Set while `--force-new-cluster` has stayed in the flags since it was refused, outside auto mode. The member then
+    /// does not start, because several refused members would form their old majority beside a forced one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_refused_force_flag: bool,
     /// The checksum of the data that this member was restored with, taken at its first startup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restored_checksum: Option<u64>,

@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::decision::{JoinRequest, PollRequest, PollTimeout};
 use super::report::{ClusterView, DirContents, Leadership, ListedMember, MemberReport, PeerResponse};
+use super::waits::Wait;
 use crate::base::ids::{ClusterId, MemberId};
 use crate::cluster::peers::{self, AskError, KnownCluster};
 use crate::config::Url;
@@ -96,10 +97,42 @@ pub(crate) async fn poll_peers(request: &PollRequest, service: Option<&Url>, tls
 /// Returns the URL of another voter in `local` that may have a leader. If the responding voters are a majority, returns
 /// one of them even during an election.
 pub(crate) async fn serving_voter(local: &ClusterView, tls: &Tls) -> Option<String> {
-    let others = local.voters().filter(|voter| voter.id != local.member_id);
-    let urls = others.flat_map(|voter| voter.urls.clone()).collect();
+    quorum_witness(local, poll_others(local, local.voters(), tls).await)
+}
+
+/// Returns why the member in `local` must not act on `--force-new-cluster`. The caller must already report `may_force`
+/// to its peers: of two members that force at the same time, at least one then sees the other. Learners are polled
+/// too, because they can be forced.
+pub(crate) async fn force_refusal(local: &ClusterView, tls: &Tls) -> Option<Wait> {
+    let responses = poll_others(local, local.members.iter(), tls).await;
+    let is_forced = |report: &MemberReport| {
+        // A wrong peer URL can lead back to this process.
+        let peer =
+            report.data_view().filter(|it| it.cluster == local.cluster && it.member_id != local.member_id);
+        // A forced member reports its recovery as soon as it stops reporting `may_force`, and before it has a leader.
+        peer.is_some_and(|view| {
+            report.may_force || view.recoveries().iter().any(|it| it.dropped.contains(&local.member_id))
+        })
+    };
+    match responses.iter().find(|response| response.report.as_ref().is_ok_and(is_forced)) {
+        Some(forced) => Some(Wait::ForceBesideForced(forced.url.clone())),
+        None => quorum_witness(local, responses).map(Wait::ForceBesideQuorum),
+    }
+}
+
+async fn poll_others(
+    local: &ClusterView,
+    members: impl Iterator<Item = &ListedMember>,
+    tls: &Tls,
+) -> Vec<PeerResponse> {
+    let others = members.filter(|member| member.id != local.member_id);
+    let urls = others.flat_map(|member| member.urls.clone()).collect();
     let request = PollRequest { urls, polls_service: false, timeout: PollTimeout::Full, callback_url: None };
-    let mut responses = poll_peers(&request, None, tls).await;
+    poll_peers(&request, None, tls).await
+}
+
+/// Returns the URL of a response that shows that the cluster of `local` may have a quorum.
+fn quorum_witness(local: &ClusterView, mut responses: Vec<PeerResponse>) -> Option<String> {
     responses.retain(|response| response.running_view().is_some_and(|view| view.cluster == local.cluster));
     let has_responded =
         |voter: &&ListedMember| responses.iter().any(|response| voter.urls.contains(&response.url));

@@ -12,6 +12,8 @@ const WRONG_VOLUME: &str = "docs/lost-member.md#wrong-volume-or-address";
 const HOLDS: &str = "the data directory holds the member";
 const NO_MAJORITY: &str = "the cluster has no majority";
 const FORCE_AGAIN: &str = "start this member once without the flag, which needs no quorum, and then with it";
+const AFTER_REFUSED_FORCE: &str = "Set the flag on one member only. If a forced member serves, wipe this member and \
+    let it rejoin (docs/quorum-loss.md#without-auto). Otherwise, remove the flag";
 const NO_PROMOTION: &str = "etcdctl member promote cannot work without a quorum";
 pub(super) const CONTINUED_ALONE: &str = "was recovered without it using --continue-alone";
 pub(super) const SERVED_OTHER_DATA: &str = "was serving different data in its place";
@@ -102,10 +104,21 @@ pub(crate) enum Wait {
     ForceDeferred(String),
     #[error(
         "--force-new-cluster is refused, because the cluster still has a quorum, and both sides would accept writes: \
-        the voter at {0} is responding. If this is a copy of a member's data, use decklog rescue instead. \
+        the member at {0} is responding. If this is a copy of a member's data, use decklog rescue instead. \
         Otherwise, remove the flag. To keep only this member's data, stop all other members, and {FORCE_AGAIN}"
     )]
     ForceBesideQuorum(String),
+    #[error(
+        "--force-new-cluster is refused, because the member at {0} is being forced too, or has been, and both sides \
+        would accept writes. {AFTER_REFUSED_FORCE}. To keep only this member's data, stop all other members, and \
+        {FORCE_AGAIN}"
+    )]
+    ForceBesideForced(String),
+    #[error(
+        "--force-new-cluster is refused, because an earlier start found a quorum or another forced member. \
+        {AFTER_REFUSED_FORCE}. To keep only this member's data, stop all other members, and {FORCE_AGAIN}"
+    )]
+    ForceStillRefused,
     #[error(
         "--force-new-cluster is ignored, because it is left over from an earlier start, and other members have run \
         since. Remove the flag. Only if they are permanently lost, make sure that they stay down, and {FORCE_AGAIN}"

@@ -7,8 +7,8 @@ use super::{MIN_PAUSE, Opening, Startup};
 use crate::base::ids::{ClusterId, MemberId, Revision};
 use crate::cluster::peers::AskError;
 use crate::cluster::start::{
-    self, BootstrapPlan, ClusterView, ForcedRecovery, JoinRequest, ListedMember, MemberReport, Wait,
-    stored_view, unix_millis,
+    self, BootstrapPlan, ClusterView, ForcedRecovery, JoinRequest, ListedMember, MemberReport, stored_view,
+    unix_millis,
 };
 use crate::config::InitialMember;
 use crate::server::Error;
@@ -110,12 +110,14 @@ impl Startup {
         Ok((wal, store))
     }
 
-    /// Refuses `--force-new-cluster` while the other members have a quorum, because they would keep serving beside this
-    /// one. Records the outcome, so that a flag that stays set cannot act later, when they merely fail to respond.
+    /// Refuses `--force-new-cluster` while the other members have a quorum or one of them is forced, because they would
+    /// serve beside this one. Records the outcome, so that a flag that stays set cannot act later, when they merely
+    /// fail to respond.
     async fn admit_force(&mut self, view: &ClusterView, wal: &OpenedLog) -> Result<(), Error> {
-        if let Some(url) = start::serving_voter(view, &self.tls).await {
-            self.record_unused_force().await?;
-            return Err(Error::startup_refused(Wait::ForceBesideQuorum(url).to_string()));
+        if let Some(refusal) = start::force_refusal(view, &self.tls).await {
+            self.decider.persisted.member.has_refused_force_flag = true;
+            self.save_state().await?;
+            return Err(Error::startup_refused(refusal.to_string()));
         }
         // The next startup compares this record with the metadata files, so it must come from them too.
         let stored = stored_view(wal.data_dir.identity(), wal.data_dir.known());
@@ -124,8 +126,8 @@ impl Startup {
         self.save_state().await
     }
 
-    /// Records that `--force-new-cluster` is set but has not acted, because it was refused or the member is new. A
-    /// configuration that all members share would otherwise split the cluster when they restart together.
+    /// Records that `--force-new-cluster` is set but has not acted, because the member is new. A configuration that all
+    /// members share would otherwise split the cluster when they restart together.
     pub(super) async fn record_unused_force(&mut self) -> Result<(), Error> {
         self.decider.persisted.member.peers_before_force = Some(BTreeSet::new());
         self.save_state().await

@@ -15,9 +15,11 @@ use crate::support::http_client;
 use crate::support::peers::peer_or_skip;
 use crate::support::seeds::seed;
 use crate::support::server::{Launch, Server, decklog_program};
-use crate::support::until::wait_for;
+use crate::support::until::{until, wait_for};
 
 const FORCE_NEW_CLUSTER: &str = "--force-new-cluster";
+const BESIDE_FORCED: &str = "is being forced too, or has been";
+const STILL_REFUSED: &str = "--force-new-cluster is refused, because an earlier start";
 const IGNORED: &str = "--force-new-cluster is ignored";
 /// With this flag, the store is written only at a clean shutdown. Until then, it still lists the members that
 /// `--force-new-cluster` has removed.
@@ -105,10 +107,68 @@ async fn the_flag_is_refused_beside_a_quorum_and_does_not_act_later() {
     let log = cluster.start_until_failure(0).await;
     assert!(log.contains("--force-new-cluster is refused, because the cluster still has a quorum"), "{log}");
     (1..3).for_each(|member| cluster.kill(member));
+    let log = cluster.start_until_failure(0).await;
+    assert!(log.contains(STILL_REFUSED), "{log}");
+    cluster.remove_flags(0, 1);
     cluster.launch_all().await;
-    assert!(cluster.log(0).contains(IGNORED), "{}", cluster.log(0));
     assert_eq!(list_members(&cluster, 0).await.len(), 3);
     check_write_and_read(&cluster, 0, 1).await;
+}
+
+/// Starts `members` together with the flag, and checks that all but at most one are refused, also at their next start.
+async fn check_at_most_one_is_forced(cluster: &mut Cluster, members: &[usize]) {
+    for member in members {
+        cluster.kill(*member);
+        cluster.add_flags(*member, &[FORCE_NEW_CLUSTER]);
+    }
+    let processes: Vec<_> = members.iter().map(|member| cluster.spawn(*member)).collect();
+    let has_logged = |member: &usize, text: &str| cluster.log(*member).contains(text);
+    until("each member is forced or refused", async || {
+        members.iter().all(|it| has_logged(it, "removing all other members") || has_logged(it, BESIDE_FORCED))
+    })
+    .await;
+    let refused: Vec<_> = members.iter().copied().filter(|it| has_logged(it, BESIDE_FORCED)).collect();
+    assert!(refused.len() + 1 >= members.len(), "of {members:?}, only {refused:?} were refused");
+    drop(processes);
+    for member in refused {
+        let log = cluster.start_until_failure(member).await;
+        assert!(log.contains(STILL_REFUSED), "{log}");
+    }
+}
+
+#[tokio::test]
+async fn at_most_one_of_the_members_that_start_together_is_forced() {
+    check_at_most_one_is_forced(&mut Cluster::start(3).await, &[0, 1, 2]).await;
+}
+
+/// Both members wait for the hung one, so neither has acted when the other polls it.
+#[tokio::test]
+async fn at_most_one_member_is_forced_beside_a_hung_one() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.signal(2, "STOP");
+    check_at_most_one_is_forced(&mut cluster, &[0, 1]).await;
+}
+
+#[tokio::test]
+async fn a_voter_is_not_forced_beside_its_forced_learner() {
+    let mut cluster = Cluster::start(1).await;
+    let (learner, url) = cluster.prepare_member().await;
+    add_member(&cluster, 0, &url, true).await.expect("the member is added");
+    cluster.launch(learner).await;
+    for member in [learner, 0] {
+        cluster.stop(member).await;
+        cluster.add_flags(member, &[FORCE_NEW_CLUSTER]);
+    }
+    cluster.launch(learner).await;
+    let log = cluster.start_until_failure(0).await;
+    assert!(log.contains(BESIDE_FORCED) && log.contains("on one member only"), "{log}");
+    // The operator prefers the voter's data, and follows the advice.
+    cluster.kill(learner);
+    cluster.remove_flags(0, 1);
+    cluster.start_and_kill(0, &["opened the WAL"], Duration::ZERO).await;
+    cluster.add_flags(0, &[FORCE_NEW_CLUSTER]);
+    cluster.launch(0).await;
+    assert_eq!(list_members(&cluster, 0).await.len(), 1);
 }
 
 /// Returns a cluster that has grown to three voters since its first member was forced. That member still has the flag.

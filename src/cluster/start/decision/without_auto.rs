@@ -8,9 +8,12 @@ use crate::cluster::start::history::ForcedRecovery;
 use crate::cluster::start::inputs::DataState;
 use crate::cluster::start::waits::Wait;
 
-/// Decides how the member starts. Before a forced recovery, `server/startup` also checks that the cluster has no quorum.
+/// Decides how the member starts. Before a forced recovery, `server/startup` also polls the other members.
 pub(super) fn start(facts: &Facts<'_>) -> Verdict {
     let record = &facts.persisted.member;
+    if record.has_refused_force_flag {
+        return NextStep::Refuse(Wait::ForceStillRefused).into();
+    }
     let is_left_over = facts.stored.is_some_and(|stored| record.has_leftover_force(&stored.view));
     if facts.flags.force_new_cluster && !is_left_over {
         return NextStep::Recover(ForcedRecovery { id: facts.round.random, ..ForcedRecovery::default() })
