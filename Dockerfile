@@ -1,6 +1,6 @@
 # Builds the image from source: docker build --tag decklog .
 # deploy/image.sh builds the same image from a binary, and pulls nothing.
-ARG RUST_IMAGE=rust:1.95-bookworm
+ARG RUST_IMAGE=rust:1.100-bookworm
 FROM ${RUST_IMAGE} AS build
 WORKDIR /source
 COPY . .

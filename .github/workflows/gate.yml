@@ -23,7 +23,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: rust:1.95-bookworm # the compiler of benches/guard/x86_64.txt
+      image: rust:1.100-bookworm # the compiler of benches/guard/x86_64.txt
       options: --privileged --init --volume /var/lib/docker
     steps:
       - uses: actions/checkout@v4
@@ -65,13 +65,6 @@ jobs:
         run: .ci/run chart
       # Each run compiles Decklog itself again, so it would only fill the cache.
       - run: cargo clean --package decklog --target-dir ~/.cache/decklog/target
-
-  oldest-rust:
-    runs-on: ubuntu-24.04
-    container: rust:1.90-bookworm # rust-version of Cargo.toml
-    steps:
-      - uses: actions/checkout@v4
-      - run: cargo check --locked
 
   package:
     runs-on: ubuntu-24.04

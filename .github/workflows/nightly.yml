@@ -21,7 +21,7 @@ jobs:
   # Several parts need the binary of every release. Building them takes longer than a shard, so all jobs share them.
   released:
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
         with:
@@ -44,7 +44,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --volume /var/lib/docker
     steps:
       - uses: actions/checkout@v4

@@ -19,7 +19,7 @@ jobs:
           - { arch: amd64, runner: ubuntu-24.04 }
           - { arch: arm64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
-    container: rust:1.95-bookworm # its glibc is linked into the program
+    container: rust:1.100-bookworm # its glibc is linked into the program
     steps:
       - uses: actions/checkout@v4
       - run: rustup component add llvm-tools

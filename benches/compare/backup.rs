@@ -9,7 +9,7 @@ use decklog::wire::etcdserverpb::PutRequest;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use futures_util::future::try_join_all;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 
 use crate::load::{Load, cpu_per_operation, output_of};

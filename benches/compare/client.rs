@@ -10,7 +10,7 @@ use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use decklog::wire::etcdserverpb::request_op::Request as Operation;
 use decklog::wire::etcdserverpb::watch_client::WatchClient;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 use tonic::Status;

@@ -5,7 +5,6 @@
 //! It has no raft, index or history. Every comparison succeeds, every read is empty, no lease expires, and events lack
 //! the previous value. It has a single thread, because waking another one costs CPU.
 
-use std::convert::Infallible;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -132,7 +131,7 @@ fn header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision, ..Default::default() })
 }
 
-async fn call(queue: WorkQueue, request: http::Request<Incoming>) -> Result<HttpResponse, Infallible> {
+async fn call(queue: WorkQueue, request: http::Request<Incoming>) -> Result<HttpResponse, !> {
     Ok(match request.uri().path() {
         "/etcdserverpb.KV/Put" => {
             unary(request, async move |put| {

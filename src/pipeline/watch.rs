@@ -75,7 +75,7 @@ pub enum WatchRefusal {
 }
 
 /// The events in one response to one watcher. There is usually only one.
-pub type Events = SmallVec<[EncodedEvent; 1]>;
+pub type Events = SmallVec<EncodedEvent, 1>;
 
 /// A response to a watch stream from the hub, which owns all watchers.
 #[derive(Debug)]

@@ -1,6 +1,5 @@
 //! A TCP listener for the long-running tools: the proxies and `decklog backup follow`.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -51,7 +50,7 @@ impl Listener {
     }
 
     /// Accepts connections forever, and serves each one in its own task.
-    pub async fn serve<F>(self, serve: impl Fn(Socket) -> F) -> Infallible
+    pub async fn serve<F>(self, serve: impl Fn(Socket) -> F) -> !
     where
         F: Future<Output = io::Result<()>> + Send + 'static,
     {

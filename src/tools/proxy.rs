@@ -8,7 +8,6 @@ mod endpoints;
 pub(super) mod gateway;
 pub(super) mod grpc;
 
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io;
 use std::process::ExitCode;
@@ -57,7 +56,7 @@ enum Error {
 }
 
 /// Parses the command line, and runs `start` on a single thread until it fails or a stop signal arrives.
-fn run<T: Parser>(args: Vec<OsString>, start: impl AsyncFnOnce(T) -> Result<Infallible, Error>) -> ExitCode {
+fn run<T: Parser>(args: Vec<OsString>, start: impl AsyncFnOnce(T) -> Result<!, Error>) -> ExitCode {
     let flags = match SplitCommandLine::new(T::command(), args).parse::<T>() {
         Ok((flags, _)) => flags,
         Err(code) => return code,
@@ -66,7 +65,7 @@ fn run<T: Parser>(args: Vec<OsString>, start: impl AsyncFnOnce(T) -> Result<Infa
     let serve = async {
         let mut signals = StopSignals::listen()?;
         tokio::select! {
-            failed = start(flags) => failed.map(|never| match never {}),
+            failed = start(flags) => failed.map(|never| never),
             signal = signals.wait() => Ok::<_, Error>(signal),
         }
     };

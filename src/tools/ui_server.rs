@@ -8,7 +8,6 @@ mod members;
 mod relay;
 mod search;
 
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io;
 use std::net::Ipv4Addr;
@@ -111,7 +110,7 @@ async fn serve(Arguments { port, cluster, read_only, connection }: Arguments) ->
     if terminal::print(&text) != ExitCode::SUCCESS {
         return Ok(ExitCode::FAILURE);
     }
-    match console.serve().await {}
+    console.serve().await
 }
 
 fn new_secret() -> String {
@@ -135,7 +134,7 @@ impl ConsoleServer {
     }
 
     /// Accepts and serves connections forever. Must run within a tokio `LocalSet`.
-    pub(super) async fn serve(self) -> Infallible {
+    pub(super) async fn serve(self) -> ! {
         let console = Rc::new(self);
         let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
@@ -147,8 +146,7 @@ impl ConsoleServer {
             };
             let console = console.clone();
             spawn_local(async move {
-                let service =
-                    service_fn(|request| async { Ok::<_, Infallible>(console.respond(request).await) });
+                let service = service_fn(|request| async { Ok::<_, !>(console.respond(request).await) });
                 // With a timer, hyper closes connections that send no request.
                 let mut server = http1::Builder::new();
                 let served = server.timer(TokioTimer::new()).serve_connection(TokioIo::new(socket), service);

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use decklog::datadir;
 use decklog::storage::{DiskStore, DiskStoreOptions};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{damage, in_own_process, with_memory_limit};
 

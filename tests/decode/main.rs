@@ -53,7 +53,7 @@ fn with_memory_limit<T>(input_bytes: usize, factor: usize, decode: impl FnOnce()
 
 /// Corrupts `bytes` at random, by truncating, appending, overwriting or flipping a bit.
 fn damage(bytes: &mut Vec<u8>, random: &mut rand::rngs::SmallRng) {
-    use rand::Rng;
+    use rand::RngExt;
     if bytes.is_empty() {
         return bytes.push(random.random());
     }

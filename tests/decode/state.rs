@@ -16,7 +16,7 @@ use decklog::wire::KeyValue;
 use decklog::wire::etcdserverpb as pb;
 use prost::Message;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{damage, in_own_process, with_memory_limit};
 

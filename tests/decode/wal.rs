@@ -17,7 +17,7 @@ use decklog::wire::etcdserverpb::Member;
 use decklog::wire::etcdserverpb::request_op::Request;
 use prost::Message as _;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{damage, in_own_process, with_memory_limit};
 

@@ -66,7 +66,7 @@ use faults::Fault;
 use load::Load;
 use members::{Cluster, Options};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const RUNS: u64 = 1;
 const FAULTS_PER_RUN: usize = 3;

@@ -38,7 +38,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::seeds::{cases, seed};
 use process::Member;
-use rand::Rng;
+use rand::RngExt;
 use workload::Workload;
 
 const KILLS: u64 = 20;

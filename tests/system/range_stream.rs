@@ -5,7 +5,7 @@ use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use pb::range_request::{SortOrder, SortTarget};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 

@@ -3,7 +3,6 @@
 //! The connection is closed by its client, at shutdown, when other connections need its slot or memory, or when the
 //! member stops serving clients.
 
-use std::convert::Infallible;
 use std::future::{poll_fn, ready};
 use std::io;
 use std::net::IpAddr;
@@ -206,7 +205,7 @@ fn handle_request(
     account: &Account,
     mut request: Request<Incoming>,
     handler: &dyn Fn(Request<Incoming>) -> ResponseFuture,
-) -> impl Future<Output = Result<Response<ChargedBody>, Infallible>> + use<> {
+) -> impl Future<Output = Result<Response<ChargedBody>, !>> + use<> {
     let wrap = ChargedBody::wrapper(request.uri().path(), account);
     request.extensions_mut().insert(account.clone());
     handler(request).map(|response| Ok(response.map(wrap)))

@@ -1,7 +1,6 @@
 //! Streamed gRPC response bodies that bypass tonic's server. Each chunk is produced when the connection is ready for
 //! it, and the trailers follow the last chunk.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -64,12 +63,12 @@ impl<P: ChunkSource + Send + Unpin + 'static> StreamedBody<P> {
 
 impl<P: ChunkSource + Unpin> http_body::Body for StreamedBody<P> {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         if self.is_finished {
             return Poll::Ready(None);
         }

@@ -130,7 +130,6 @@ where
 #[cfg(test)]
 mod tests {
     use std::collections::VecDeque;
-    use std::convert::Infallible;
     use std::task::{Context, Poll};
 
     use http::HeaderMap;
@@ -150,12 +149,12 @@ mod tests {
 
     impl Body for Frames {
         type Data = Bytes;
-        type Error = Infallible;
+        type Error = !;
 
         fn poll_frame(
             mut self: Pin<&mut Self>,
             _: &mut Context<'_>,
-        ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
             let next = match self.left.pop_front() {
                 Some(data) => Some(Frame::data(data)),
                 None => std::mem::take(&mut self.trailers).then(|| Frame::trailers(HeaderMap::new())),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::Extensions;
-use rand::Rng;
+use rand::RngExt;
 use rand::distr::Alphabetic;
 use tonic::Status;
 

@@ -2,7 +2,6 @@
 //! requests to the hub, which owns all of a member's watchers, and encodes the hub's responses.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
@@ -169,7 +168,7 @@ pub struct WatchResponses {
     /// closed the stream.
     request_error: oneshot::Receiver<Status>,
     /// Dropping this sender stops the task that forwards the client's requests.
-    _open: oneshot::Sender<Infallible>,
+    _open: oneshot::Sender<!>,
 }
 
 impl WatchResponses {

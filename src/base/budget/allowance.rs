@@ -65,7 +65,7 @@ impl Allowance {
     }
 
     fn add_if(&self, bytes: usize, fits: impl Fn(usize) -> bool) -> bool {
-        self.used.fetch_update(SeqCst, SeqCst, |used| fits(used).then_some(used + bytes)).is_ok()
+        self.used.try_update(SeqCst, SeqCst, |used| fits(used).then_some(used + bytes)).is_ok()
     }
 }
 

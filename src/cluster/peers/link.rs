@@ -1,6 +1,5 @@
 //! A link to one member: connects, sends the queued raft messages, and reconnects when the connection breaks.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -169,7 +168,7 @@ impl LinkTask {
             *self.current_channel.lock() = channel;
             let mut started_at = Instant::now();
             let status = match self.run_connection(&address).await {
-                Ok(ended) => match ended {},
+                Ok(ended) => ended,
                 Err(status) => status,
             };
             if self.connected.take().is_some() {
@@ -201,7 +200,7 @@ impl LinkTask {
 
     /// Connects to `address`, with etcd's protocol if the peer runs etcd, and sends queued messages until the
     /// connection breaks.
-    async fn run_connection(&mut self, address: &Target) -> Result<Infallible, Status> {
+    async fn run_connection(&mut self, address: &Target) -> Result<!, Status> {
         if self.peers.may_have_etcd_peers()
             && let Some(version) = etcd::version_at(address, &self.peers.0.tls).await.map_err(broken)?
         {
@@ -223,7 +222,7 @@ impl LinkTask {
         let second = run_urgent_connection(&self.peers, (self.member, address), &mut self.urgent, &sent);
         tokio::select! {
             broken = exchange(&mut self.in_order, &stream, frames, |time| round_trip.observe(time.as_secs_f64())) => broken,
-            never = second => match never {},
+            never = second => never,
         }
     }
 
@@ -279,7 +278,7 @@ async fn run_urgent_connection(
     (member, address): (MemberId, &Target),
     urgent: &mut LinkWriter,
     sent: &IntCounter,
-) -> Infallible {
+) -> ! {
     loop {
         if let Ok(Some((stream, frames))) = peers.handshake(member, address, ECHO_TIMEOUT).await {
             let stream = Arc::new(stream);
@@ -299,7 +298,7 @@ async fn exchange(
     stream: &SharedStream,
     mut frames: FrameReader,
     on_round_trip: impl Fn(Duration),
-) -> Result<Infallible, Status> {
+) -> Result<!, Status> {
     let mut pings = ticks::every(ECHO_INTERVAL);
     // The time of the oldest ping that the peer has not responded to.
     let mut ping_pending_since = None;

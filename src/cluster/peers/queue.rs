@@ -3,7 +3,6 @@
 //! writes small batches itself, so that no other thread has to be woken.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -215,7 +214,7 @@ impl LinkWriter {
     ///
     /// # Errors
     /// I/O errors of the connection.
-    pub async fn write(&mut self, stream: &SharedStream) -> io::Result<Infallible> {
+    pub async fn write(&mut self, stream: &SharedStream) -> io::Result<!> {
         loop {
             while !self.unwritten.is_empty() {
                 write_some(stream, &mut self.unwritten).await?;

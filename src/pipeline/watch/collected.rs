@@ -35,7 +35,7 @@ impl CollectedEvents {
     pub fn push(&mut self, revision: Revision, event: EncodedEvent) {
         match &mut self.newest {
             Some((newest, events)) if *newest == revision => events.push(event),
-            newest => self.older.extend(newest.replace((revision, Events::from_buf([event])))),
+            newest => self.older.extend(newest.replace((revision, Events::from([event])))),
         }
     }
 

@@ -5,7 +5,7 @@ mod decoders;
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::block::{Block, BlockEntry, Pair};

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use damage::copy_tree;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::{FlockOperation, flock};
 
 use super::*;

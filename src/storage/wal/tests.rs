@@ -6,7 +6,7 @@ mod kept;
 
 use proptest::prelude::*;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::storage::disk::{Fault, MemoryDisk, RealDisk};

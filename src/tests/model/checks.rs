@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use prost::Message;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::base::ids::{FullRevision, Revision};
 use crate::state::mvcc::{

@@ -4,7 +4,7 @@
 
 use std::time::Instant;
 
-use rand::Rng;
+use rand::RngExt;
 
 use crate::base::ids::LeaseId;
 use crate::tests::model::checks::{HeldSnapshot, RangeStream};

@@ -10,7 +10,7 @@ pub mod watcher;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use rand::Rng;
+use rand::RngExt;
 
 use crate::pipeline::apply::Published;
 use crate::pipeline::watch::{HubHandle, HubInput, HubLimits, HubOptions, HubThread, connect};

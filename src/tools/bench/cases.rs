@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 use super::{BenchOptions, Case};
 use crate::wire::etcdserverpb as pb;

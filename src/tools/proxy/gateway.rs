@@ -1,7 +1,6 @@
 //! `decklog gateway`: a TCP proxy that copies the bytes of each connection to and from one member. It never terminates
 //! TLS.
 
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io;
 use std::process::ExitCode;
@@ -54,7 +53,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     super::run(args, start)
 }
 
-async fn start(flags: Flags) -> Result<Infallible, Error> {
+async fn start(flags: Flags) -> Result<!, Error> {
     let Flags { verb: Verb::Start, members, retry_delay, trusted_ca_file } = flags;
     super::start_logging("info")?;
     let listener = Listener::open("--listen-addr", &members.listen_addr).await?;
@@ -66,7 +65,7 @@ async fn start(flags: Flags) -> Result<Infallible, Error> {
     }
     tracing::info!(address = %listener.address, endpoints = endpoints.names(), "ready to proxy client requests");
     super::notify_systemd();
-    Ok(listener.serve(|client| serve(client, endpoints.clone(), options.clone())).await)
+    listener.serve(|client| serve(client, endpoints.clone(), options.clone())).await
 }
 
 async fn serve(client: Socket, endpoints: Arc<Endpoints>, options: Arc<ChannelOptions>) -> io::Result<()> {

@@ -13,7 +13,6 @@ mod messages;
 mod namespace;
 mod pages;
 
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io;
 use std::pin::pin;
@@ -66,7 +65,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     super::run(args, start)
 }
 
-async fn start(flags: Flags) -> Result<Infallible, Error> {
+async fn start(flags: Flags) -> Result<!, Error> {
     super::start_logging(if flags.debug { "debug" } else { "info" })?;
     flags.refuse_unsupported()?;
     // Load the TLS files twice. `watched` only detects changed files, and connections use `options`. A changed
@@ -109,7 +108,7 @@ async fn start(flags: Flags) -> Result<Infallible, Error> {
     }
     tracing::info!(address = %listener.address, endpoints = proxy.endpoints.names(), "started gRPC proxy");
     super::notify_systemd();
-    Ok(listener.serve(|socket| serve(socket, tls.clone(), proxy.clone(), Scope::All)).await)
+    listener.serve(|socket| serve(socket, tls.clone(), proxy.clone(), Scope::All)).await
 }
 
 /// Calls `reload` periodically and logs the result. `reload` returns whether the certificate files have changed.

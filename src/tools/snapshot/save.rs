@@ -1,7 +1,6 @@
 //! Saves a snapshot from a server or from standard input. The data goes to a `.part` file, which is renamed only after
 //! it is complete, verified and fsynced.
 
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -152,7 +151,7 @@ async fn fetch(
     let (mut progress, mut received) = (ByteProgress::new("receiving the snapshot"), 0);
     let mut next = tokio::select! {
         first = blobs.next() => first?,
-        never = print_wait_notice() => match never {},
+        never = print_wait_notice() => never,
     };
     while let Some(response) = next {
         write(&response.blob)?;
@@ -164,7 +163,7 @@ async fn fetch(
     Ok(version)
 }
 
-async fn print_wait_notice() -> Infallible {
+async fn print_wait_notice() -> ! {
     tokio::time::sleep(WAIT_NOTICE_DELAY).await;
     terminal::print_error(
         "waiting for the server, which may read its whole store before it sends the first byte",

@@ -3,7 +3,6 @@
 //! The cluster's own gateway is not used, because it may be disabled, and it rejects client certificates that identify
 //! a user. Only the calls that the console needs are relayed.
 
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::sync::LazyLock;
 
@@ -129,7 +128,7 @@ async fn watch(client: &EtcdClient, lines: &[u8]) -> Result<Body, Status> {
             Ok(result) => (json!({ "result": result }), Some((responses, method))),
             Err(status) => (json!({ "error": error_json(&status) }), None),
         };
-        Some((Ok::<_, Infallible>(Frame::data(Bytes::from(format!("{line}\n")))), open))
+        Some((Ok::<_, !>(Frame::data(Bytes::from(format!("{line}\n")))), open))
     });
     Ok(Body::new(StreamBody::new(lines)))
 }

@@ -10,7 +10,7 @@ use super::history::{History, Operation, Outcome, Request};
 use crate::support::seeds::{scale, seed, seeds};
 use generate::{SMALL, Size, generate};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const RUNS: u64 = 80;
 

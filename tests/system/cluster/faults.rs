@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use tonic::Status;
 

@@ -9,7 +9,7 @@ use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use prost::Message;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 
 use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};

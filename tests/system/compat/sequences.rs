@@ -15,7 +15,7 @@ use decklog::wire::etcdserverpb::{
     WatchCreateRequest,
 };
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Revisions from this one on are sent unchanged. Smaller positive ones are relative to the start of the sequence.
 pub const FIRST_LITERAL_REVISION: i64 = 1_000_000_000;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use decklog::storage::disk::RealDisk;
 use decklog::storage::wal::{InspectedRecord, inspect};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 
 use crate::crash::process::{EndedProcess, Member};

@@ -5,7 +5,7 @@ use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use decklog::wire::etcdserverpb::{
     CompactionRequest, DefragmentRequest, HashKvRequest, HashKvResponse, RangeRequest,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -12,7 +12,7 @@ use decklog::wire::etcdserverpb::{
 use futures_util::future::try_join_all;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::crash::process::{Member, Process};
 use crate::support::bad_disk;
@@ -50,7 +50,7 @@ async fn toggle(process: &Process, existing: &mut BTreeSet<String>, numbers: &[u
 /// Picks roles from all of sled's pages. Three in four roles are never picked, so the rows keep most of their total
 /// size.
 fn some_roles(random: &mut StdRng) -> Vec<usize> {
-    (0..ROLES).step_by(4).choose_multiple(random, ROLES_PER_BATCH)
+    (0..ROLES).step_by(4).sample(random, ROLES_PER_BATCH)
 }
 
 async fn assert_roles(process: &Process, existing: &BTreeSet<String>) {

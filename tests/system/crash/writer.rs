@@ -11,7 +11,7 @@ use decklog::wire::etcdserverpb::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, PutRequest, RequestOp,
     ResponseHeader, TxnRequest,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tonic::Status;
 use tonic::transport::Channel;

@@ -9,7 +9,7 @@ use std::time::Instant;
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::alarm_request::AlarmAction;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use rand::RngCore;
+use rand::Rng;
 
 use super::{
     DOWNLOAD_LIMIT, DOWNLOADS, Follower, LONG_TIMEOUTS, Route, calls, check_unbroken, ctl, empty_target,

@@ -9,7 +9,7 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
 use decklog::wire::etcdserverpb::request_op::Request;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tonic::transport::{Channel, Endpoint};
 
 use super::{

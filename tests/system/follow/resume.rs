@@ -9,7 +9,7 @@ use decklog::wire::KeyValue;
 use futures_util::{StreamExt, stream};
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 
 use super::{Follower, calls, ctl, etcd_and_target, pass_raft_index, spans, status};

@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::{PutRequest, RangeRequest};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tonic::transport::Channel;
 
 use crate::http2::{PREFACE, frame, session};

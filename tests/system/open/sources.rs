@@ -8,7 +8,7 @@ use decklog::wire::etcdserverpb::alarm_request::AlarmAction;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use decklog::wire::etcdserverpb::{AlarmRequest, AlarmType};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::{Sandbox, assert_refused, grant_lease, output, succeeds};

@@ -254,7 +254,6 @@ impl Scan {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use http_body::Frame;
     use http_body_util::{BodyExt, StreamBody};
@@ -268,11 +267,9 @@ mod tests {
         let chunks: Vec<_> = text
             .as_bytes()
             .chunks(chunk)
-            .map(|chunk| Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(chunk))))
+            .map(|chunk| Ok::<_, !>(Frame::data(Bytes::copy_from_slice(chunk))))
             .collect();
-        let input = StreamBody::new(futures_util::stream::iter(chunks))
-            .map_err(|never| match never {})
-            .boxed_unsync();
+        let input = StreamBody::new(futures_util::stream::iter(chunks)).map_err(|never| never).boxed_unsync();
         let pool = DescriptorPool::decode(DESCRIPTORS).expect("descriptors come from the build");
         let descriptor = pool.get_message_by_name("etcdserverpb.PutRequest").expect("message type exists");
         let mut requests = JsonRequests::new(input, descriptor, 1000, Account::internal());

@@ -2,7 +2,6 @@
 //! as all other connections. Connections are reused, because a restore would otherwise exhaust the local ports. A
 //! request does not time out as long as data is being transferred.
 
-use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
@@ -176,7 +175,7 @@ fn with_upload_progress(request: &Request<Bytes>, progress: &Arc<Notify>) -> Req
     let progress = progress.clone();
     let chunks = (0..body.len()).step_by(CHUNK_BYTES).map(move |start| {
         progress.notify_one();
-        Ok::<_, Infallible>(Frame::data(body.slice(start..body.len().min(start + CHUNK_BYTES))))
+        Ok::<_, !>(Frame::data(body.slice(start..body.len().min(start + CHUNK_BYTES))))
     });
     Request::from_parts(head, Body::new(StreamBody::new(stream::iter(chunks))))
 }

@@ -5,7 +5,6 @@
 //! any member reports, and Decklog members report the cluster version itself. Decklog therefore has to raise it, even
 //! as a follower.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use super::super::Peers;
@@ -41,7 +40,7 @@ impl Peers {
 
     /// Checks every second whether the cluster version must be restored, for as long as the session with `member`
     /// lasts. Only the session with the lowest member ID acts.
-    pub(super) async fn restore_cluster_version(&self, consensus: &Handle, member: MemberId) -> Infallible {
+    pub(super) async fn restore_cluster_version(&self, consensus: &Handle, member: MemberId) -> ! {
         let warnings = RecentWarnings::new();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;

@@ -1,7 +1,6 @@
 //! Serves the peer HTTP routes that etcd members call, with the status codes that etcd uses. A cluster that is not in
 //! mixed etcd/Decklog mode rejects all these requests.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -211,9 +210,7 @@ impl PeerService {
             return Err(Refusal(StatusCode::PRECONDITION_FAILED, "to field mismatch".to_owned()));
         }
         let frames = ReceiverStream::new(self.peers.session(from).ok_or_else(unknown_sender)?.attach(stream));
-        Ok(Response::new(Body::new(StreamBody::new(
-            frames.map(|bytes| Ok::<_, Infallible>(Frame::data(bytes))),
-        ))))
+        Ok(Response::new(Body::new(StreamBody::new(frames.map(|bytes| Ok::<_, !>(Frame::data(bytes)))))))
     }
 
     async fn promote(&self, id: &str) -> Result<Response<Body>, Refusal> {

@@ -1,6 +1,5 @@
 //! A session exchanges raft messages with one member that runs etcd.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,7 +78,7 @@ impl Peers {
         consensus: &Handle,
         (member, target, versions): (MemberId, &Target, ReportedVersions),
         on_connected: impl FnOnce(),
-    ) -> Result<Infallible, Status> {
+    ) -> Result<!, Status> {
         let versions =
             self.before_downgrade(versions).map_err(|error| Status::internal(error.to_string()))?;
         self.check_mixing(&versions).map_err(Status::failed_precondition)?;
@@ -98,7 +97,7 @@ impl Peers {
             result = session.dial(self, consensus, EtcdStream::Messages) => result,
             result = session.dial(self, consensus, EtcdStream::Appends) => result,
             result = session.log_restrictions(self) => result,
-            never = self.restore_cluster_version(consensus, member) => match never {},
+            never = self.restore_cluster_version(consensus, member) => never,
         }
     }
 
@@ -193,7 +192,7 @@ impl Session {
     }
 
     /// Logs whenever authentication starts or stops restricting this member to following. Never returns.
-    async fn log_restrictions(&self, peers: &Peers) -> Result<Infallible, Status> {
+    async fn log_restrictions(&self, peers: &Peers) -> Result<!, Status> {
         let (peer, mut was_restricted) = (format!("{:x}", self.member.0), false);
         loop {
             let is_restricted = peers.only_follows_etcd();
@@ -215,7 +214,7 @@ impl Session {
         peers: &Peers,
         stream: EtcdStream,
         mut queue: mpsc::Receiver<Queued>,
-    ) -> Result<Infallible, Status> {
+    ) -> Result<!, Status> {
         let sent = peers.0.metrics.peer_sent_bytes.with_label_values(&[&format!("{:x}", self.member.0)]);
         loop {
             let first = timeout(KEEPALIVE_INTERVAL, queue.recv()).await.ok().flatten();
@@ -256,12 +255,7 @@ impl Session {
         }
     }
 
-    async fn dial(
-        &self,
-        peers: &Peers,
-        consensus: &Handle,
-        stream: EtcdStream,
-    ) -> Result<Infallible, Status> {
+    async fn dial(&self, peers: &Peers, consensus: &Handle, stream: EtcdStream) -> Result<!, Status> {
         let path = format!("{}{:x}", stream.path(), peers.0.member.0);
         loop {
             let response = timeout(SILENCE_LIMIT, self.client.open(Method::GET, &path, Body::empty())).await;
@@ -289,7 +283,7 @@ impl Session {
         (peers, consensus): (&Peers, &Handle),
         stream: EtcdStream,
         mut body: Incoming,
-    ) -> Result<Infallible, Status> {
+    ) -> Result<!, Status> {
         let (mut decoder, mut messages) = (StreamDecoder::new(stream), Vec::new());
         loop {
             while messages.len() < MAX_BATCH_MESSAGES

@@ -2,7 +2,6 @@
 //! length-prefixed raft message followed by etcd's database file.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -147,7 +146,7 @@ impl PeerService {
         };
         tokio::select! {
             received = receiving => received?,
-            never = warn_while_receiving(from) => match never {},
+            never = warn_while_receiving(from) => never,
         }
         let received = converting.await.map_err(|error| Status::internal(error.to_string()))?;
         let received = received.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -160,7 +159,7 @@ impl PeerService {
 
 /// Logs a periodic warning while a snapshot arrives, because etcd cannot reuse free pages while it sends its database.
 /// The transfer is not aborted, because an overall time limit would keep a large store from ever arriving.
-async fn warn_while_receiving(from: MemberId) -> Infallible {
+async fn warn_while_receiving(from: MemberId) -> ! {
     let start = Instant::now();
     loop {
         tokio::time::sleep(SLOW_TRANSFER_INTERVAL).await;

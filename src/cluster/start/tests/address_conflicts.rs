@@ -3,7 +3,7 @@
 //! lists, or those of a minority of its members. Production must never fence itself, and must serve all its writes at
 //! the end, without help from the operator.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::replica::{LoggedCommand, MemberEntry, Replica};

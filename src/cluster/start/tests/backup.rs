@@ -1,7 +1,7 @@
 //! The simulated backup. Each cluster history writes its own timeline (a separate sequence of revisions in the backup),
 //! and initial members choose a restore point with the real code.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::World;
 use super::replica::{GroundTruth, LoggedCommand};

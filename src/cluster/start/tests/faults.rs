@@ -1,6 +1,6 @@
 //! The failures that the simulation injects, and the mistakes of the simulated operator.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::replica::{GroundTruth, LoggedCommand, MemberEntry, Replica};
 use super::{ForeignCluster, HOSTS, SECOND, SPARE, Scenario, Volume, World};

@@ -1,7 +1,7 @@
 //! The simulated operator, who knows only the members' messages and the pages that they link to, and does what they
 //! say.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 use super::replica::{LoggedCommand, number_in};

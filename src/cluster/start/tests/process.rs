@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::replica::{GroundTruth, MemberEntry, Replica, STANDBY, name, number_in};
 use super::{HOSTS, SECOND, SPARE, SimulatedHost, TICK, World, url};

@@ -1,6 +1,6 @@
 //! Simulates raft among the running members: connections, elections, replication and membership changes.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::replica::{LoggedCommand, MemberEntry, Replica, STANDBY};
 use super::{HOSTS, SECOND, SPARE, Scenario, World, url};

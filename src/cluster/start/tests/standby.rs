@@ -1,7 +1,7 @@
 //! Runs the startup simulation with a standby (a permanent learner) named `dr-3` on an extra host: first with ordinary
 //! faults, and then with the loss of all voters.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::replica::{LoggedCommand, MemberEntry};
 use super::{RUNS, SECOND, SPARE, Scenario, TICK, TIME_WITH_FAULTS, Volume, World};

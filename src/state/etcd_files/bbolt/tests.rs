@@ -14,7 +14,7 @@ fn build_file(pairs: &Pairs) -> Vec<u8> {
         let bytes = page.encode(number);
         assert_eq!(pages.len() as u64 + 8192, number * 4096, "pages follow each other");
         pages.extend(bytes);
-        Ok::<_, std::convert::Infallible>(())
+        Ok::<_, !>(())
     };
     let mut writer = PageWriter::new(&mut take);
     let Ok(empty) = BucketWriter::default().finish(&mut writer);

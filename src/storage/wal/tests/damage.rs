@@ -2,7 +2,7 @@
 //! with valid checksums must not cause a panic.
 
 use proptest::prelude::*;
-use rand::Rng;
+use rand::RngExt;
 
 use super::*;
 use crate::storage::wal;

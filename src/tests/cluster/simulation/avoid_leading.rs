@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::super::{cluster_for_seed, run_seeds};
 use super::local_faults::LocalFault;

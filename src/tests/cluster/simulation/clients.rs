@@ -5,7 +5,7 @@
 use std::hash::Hash;
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::super::process::{ProposalCall, ReadCall};

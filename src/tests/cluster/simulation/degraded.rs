@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use super::clients::put;
@@ -36,7 +36,7 @@ impl Simulation {
     /// clears all faults afterwards.
     pub(super) fn run_degraded(&mut self) {
         let count = *[0, 1, 1, 1, 2, 2].choose(&mut self.random).expect("there are counts");
-        let faulty = self.committed.members.keys().copied().choose_multiple(&mut self.random, count);
+        let faulty = self.committed.members.keys().copied().sample(&mut self.random, count);
         // Turn off long message delays. They would cause elections, and the cluster would never become idle.
         self.has_good_network = true;
         faulty.iter().for_each(|id| self.start_lasting_fault(*id));

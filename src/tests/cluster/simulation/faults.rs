@@ -1,6 +1,6 @@
 //! Injects random faults into a simulated cluster, and clears them at the end of the fault phase.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::local_faults::LocalFault;
 use super::{ELECTION_UNITS, FAULT_PHASE_UNITS, Machine, Process, Simulation, TICK};

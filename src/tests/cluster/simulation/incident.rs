@@ -15,7 +15,7 @@
 
 use std::hash::Hash;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::failover::FailoverClient;

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 use tokio::sync::oneshot::error::TryRecvError;
 

@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::Simulation;
 

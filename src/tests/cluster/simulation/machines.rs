@@ -2,7 +2,7 @@
 
 use std::hash::Hash;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::super::process::{InitialCluster, Process, SnapshotInTransit, StartError};
 use super::{Machine, Simulation, index_of};

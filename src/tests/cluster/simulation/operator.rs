@@ -1,6 +1,6 @@
 //! A simulated operator who changes the membership at random times. The changes can be concurrent, unwise or invalid.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::clients::PendingCall;

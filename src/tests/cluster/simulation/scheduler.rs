@@ -1,6 +1,6 @@
 //! Decides when each machine's consensus loop runs an iteration, and forwards the messages that the iteration sends.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::super::process::{Iteration, IterationResult};
 use super::local_faults::LocalFault;

@@ -3,7 +3,7 @@
 //! without duplicates, and in whole revisions. At the end of a run, no event may be missing.
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 
 use super::Simulation;
 use crate::pipeline::watch::{WatchCreate, WatchOptions};

@@ -6,7 +6,7 @@ use std::future::Future;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-use rand::Rng;
+use rand::RngExt;
 
 use crate::pipeline::watch::{
     ALL_WATCHERS, HubHandle, HubResponse, StreamRequests, StreamResponses, WatchCreate, WatchOptions,

@@ -5,7 +5,7 @@ use std::future::Future;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::watcher::{EventCounts, Watcher, key_of};
 use crate::pipeline::watch::{

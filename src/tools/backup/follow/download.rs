@@ -1,7 +1,6 @@
 //! Downloads one snapshot to a temporary file. While a download runs, etcd cannot reuse freed pages, and a
 //! defragmentation waits for it with all writes blocked. A download is therefore cancelled at the first sign of harm.
 
-use std::convert::Infallible;
 use std::fs::File;
 use std::sync::Arc;
 use std::thread::Builder;
@@ -128,7 +127,7 @@ async fn receive(
 }
 
 /// Fails before the database's growth can raise a NOSPACE alarm. Older etcd versions do not report their quota.
-async fn watch_growth(connection: &Connection, initial_bytes: u64) -> Result<Infallible, Error> {
+async fn watch_growth(connection: &Connection, initial_bytes: u64) -> Result<!, Error> {
     loop {
         sleep(STATUS_INTERVAL).await;
         let StatusResponse { db_size, db_size_quota, .. } = checked_status(connection).await?;

@@ -5,7 +5,6 @@
 //! waits for a lookup. It records a guess with the put, and the true TTL follows in an entry of its own.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -84,8 +83,8 @@ impl Feed {
         let Err(error) = tokio::select! {
             failed = self.record_watch(watch) => failed,
             failed = self.confirm_periodically(&health) => failed,
-            never = self.record_leases() => match never {},
-            never = self.track_raft_index() => match never {},
+            never = self.record_leases() => never,
+            never = self.track_raft_index() => never,
             () = self.closed() => Err(SourceError::WatchEnded),
         };
         self.close();
@@ -162,7 +161,7 @@ impl Feed {
         });
     }
 
-    async fn record_watch(&self, mut watch: KeyWatch) -> Result<Infallible, SourceError> {
+    async fn record_watch(&self, mut watch: KeyWatch) -> Result<!, SourceError> {
         let mut leases = KnownLeases::default();
         let mut last = self.state.borrow().revision;
         loop {
@@ -180,7 +179,7 @@ impl Feed {
     }
 
     /// Looks up the waiting leases, and records their TTLs. A failed lookup is repeated after the others.
-    async fn record_leases(&self) -> Infallible {
+    async fn record_leases(&self) -> ! {
         let (mut state, mut was_failing) = (self.state.subscribe(), false);
         loop {
             drop(state.wait_for(|state| !state.lookups.is_empty()).await);
@@ -211,7 +210,7 @@ impl Feed {
     }
 
     /// Keeps the raft index for segment headers current. An older index is still a valid lower bound.
-    async fn track_raft_index(&self) -> Infallible {
+    async fn track_raft_index(&self) -> ! {
         loop {
             sleep(SAVE_INTERVAL).await;
             let read = async { self.connection.state_after(self.connection.barrier().await?).await };
@@ -251,7 +250,7 @@ impl Feed {
         self.recorder.record(&effects, self.recorder.stamp());
     }
 
-    async fn confirm_periodically(&self, health: &Health) -> Result<Infallible, SourceError> {
+    async fn confirm_periodically(&self, health: &Health) -> Result<!, SourceError> {
         loop {
             let barrier = self.reach_barrier().await?;
             self.recorder.record_contact(barrier.started);

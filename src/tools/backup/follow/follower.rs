@@ -3,7 +3,6 @@
 
 mod session;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -117,7 +116,7 @@ impl Follower {
     }
 
     /// Writes the backup from one connection, for as long as that is possible.
-    fn follow(&mut self, connection: &Arc<Connection>) -> Result<Infallible, Error> {
+    fn follow(&mut self, connection: &Arc<Connection>) -> Result<!, Error> {
         let listing = self.wait_for_other_writer(connection)?;
         let resumption = self.resume(connection, listing)?;
         self.write(connection, resumption)

@@ -3,7 +3,6 @@
 //! linearizable read whose revision can be restored.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,7 +106,7 @@ impl Health {
         state.unsaved.clear();
     }
 
-    pub async fn warn_while_stale(self: Arc<Self>) -> Infallible {
+    pub async fn warn_while_stale(self: Arc<Self>) -> ! {
         let mut warned_at = None;
         sleep(MAX_AGE).await;
         loop {
@@ -123,11 +122,11 @@ impl Health {
         }
     }
 
-    pub async fn serve(self: Arc<Self>, listener: Listener) -> Infallible {
+    pub async fn serve(self: Arc<Self>, listener: Listener) -> ! {
         let serve = move |socket| {
             let health = self.clone();
             let service = service_fn(move |request: Request<_>| {
-                std::future::ready(Ok::<_, Infallible>(health.page(request.uri().path())))
+                std::future::ready(Ok::<_, !>(health.page(request.uri().path())))
             });
             // With a timer, hyper closes connections that send no request.
             let served = http1::Builder::new()

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message;
-use rand::Rng;
+use rand::RngExt;
 
 use super::cluster::ModelState;
 use super::world::{BOOT_TIME, RETENTION, SECOND, Scenario, SimWorld};

@@ -8,8 +8,8 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
+use rand::Rng;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
 
 /// The byte that follows the send time at the start of each value. It distinguishes this tool's values from those of
 /// other applications.
@@ -25,7 +25,7 @@ const TEXT_RUN: usize = 72;
 const RANDOM_RUN: usize = 24;
 
 pub fn new(now: Duration, bytes: usize) -> Bytes {
-    thread_local!(static RANDOM: RefCell<SmallRng> = RefCell::new(SmallRng::from_os_rng()));
+    thread_local!(static RANDOM: RefCell<SmallRng> = RefCell::new(rand::make_rng()));
     let mut value = Vec::with_capacity(bytes + HEADER_BYTES + TEXT_RUN + RANDOM_RUN);
     value.put_u64_le(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
     value.put_u8(MARKER);

@@ -1,6 +1,5 @@
 //! Serves the proxy's HTTP pages for health and metrics. No other plain HTTP request reaches a member.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
@@ -37,7 +36,7 @@ pub(super) async fn serve_http1(
     proxy: &Proxy,
 ) -> io::Result<()> {
     let service = service_fn(|request: Request<_>| async move {
-        Ok::<_, Infallible>(handle_request(proxy, &request.map(drop)).await.map(Full::new))
+        Ok::<_, !>(handle_request(proxy, &request.map(drop)).await.map(Full::new))
     });
     // With a timer, hyper closes connections that send no request.
     let served =

@@ -1,7 +1,7 @@
 //! A brute-force search for a linearization. The checker must agree with it on small histories, correct or corrupted.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::checker::check;
 use crate::checker::history::{

@@ -6,7 +6,7 @@ mod watches;
 use std::collections::BTreeMap;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::checker::check;
 use crate::checker::report::Rule;

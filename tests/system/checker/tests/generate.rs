@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::checker::history::{
     Compare, Event, History, Keys, Operation, Outcome, Pair, RangeRequest, Relation, Request, Response,

@@ -1,6 +1,6 @@
 //! Adds simulated watchers to a generated history.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::checker::history::{Event, Keys, Session, WatchContent, WatchRequest, WatchResponse, Watcher};

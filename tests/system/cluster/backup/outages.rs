@@ -6,7 +6,7 @@ use std::net::TcpListener;
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
-use rand::RngCore;
+use rand::Rng;
 
 use super::{Backup, GAPS, UNSAVED, put, s3, state_of};
 use crate::support::server::Server;

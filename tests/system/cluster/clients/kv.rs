@@ -8,7 +8,7 @@ use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::request_op::Request as Op;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use tonic::Status;
 use tonic::transport::Channel;

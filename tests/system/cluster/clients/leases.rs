@@ -7,7 +7,7 @@ use std::time::Duration;
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use tonic::transport::Channel;
 use tonic::{Code, Status};

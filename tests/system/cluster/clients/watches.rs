@@ -8,7 +8,7 @@ use std::time::Duration;
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::watch_client::WatchClient;
 use decklog::wire::etcdserverpb::watch_request::RequestUnion;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use decklog::wire::etcdserverpb::{PutRequest, RangeRequest};
-use rand::Rng;
+use rand::RngExt;
 use tonic::{Code, Status};
 
 use super::{MAX_WRITES, NO_SPACE, RECOVERY_DEADLINE, RETRY_INTERVAL, SmallDisk};

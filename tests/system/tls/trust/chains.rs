@@ -4,7 +4,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rustls::pki_types::CertificateDer;

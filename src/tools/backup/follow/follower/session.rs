@@ -1,7 +1,6 @@
 //! Writes the segments and full backups of one watch. The watch stays open while the target fails, so an outage leaves
 //! a gap only if it overflows the buffer.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,11 +29,7 @@ struct Session<'a> {
 
 impl Follower {
     /// Saves the revisions of a watch until it ends, another process takes over, or this process is stopping.
-    pub(super) fn write(
-        &mut self,
-        connection: &Arc<Connection>,
-        resumption: Resumption,
-    ) -> Result<Infallible, Error> {
+    pub(super) fn write(&mut self, connection: &Arc<Connection>, resumption: Resumption) -> Result<!, Error> {
         let Resumption { continuation, start, watch, source } = resumption;
         let context = self.context;
         let full_backup =

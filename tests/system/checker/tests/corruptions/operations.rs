@@ -1,6 +1,6 @@
 //! Corrupted outcomes and times of operations.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::{Corruption, choose};

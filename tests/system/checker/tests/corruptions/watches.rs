@@ -1,6 +1,6 @@
 //! Corruptions of watch responses. They alter the first watcher, which receives every event.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::{Corruption, choose};
