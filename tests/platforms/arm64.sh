@@ -2,7 +2,7 @@
 # Builds the static program for arm64 Linux, and runs it under qemu-user beside the program for amd64. The emulator has
 # the instructions of ARM, but the memory order and the page size of this machine.
 #
-#   tests/platforms/arm64.sh BINARY     needs root and micromamba
+#   tests/platforms/arm64.sh BINARY     needs root, and Rust's standard library for arm64
 set -euo pipefail
 # shellcheck source=tests/support/members.sh
 . "$(dirname "$0")/../support/members.sh"
@@ -13,7 +13,7 @@ if [[ ${1:-} != inside ]]; then
   [[ $(id -u) == 0 ]] || skip "arm64: it requires root"
   # shellcheck source=tests/platforms/cross.sh
   . tests/platforms/cross.sh
-  use_cross_rust arm64
+  use_target aarch64-unknown-linux-gnu arm64
   tests/support/fetch.sh basics arm64
   export {CC_aarch64_unknown_linux_gnu,CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER}=aarch64-linux-gnu-gcc
   # Debian's static glibc for arm64 can address only 4096 entries of the global offset table. Unoptimized code needs more,

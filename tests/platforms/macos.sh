@@ -55,5 +55,5 @@ link() {
 }
 
 [[ $* =~ ^(check|link)$ ]] || die "usage: tests/platforms/macos.sh check|link"
-use_cross_rust "the $1 for macOS"
+use_target "$target" "the $1 for macOS"
 "$1"

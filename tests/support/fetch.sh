@@ -53,7 +53,6 @@ grpcurl         conda    grpcurl : grpcurl
 seaweedfs       conda    seaweedfs=4.18 : weed
 actionlint      conda    actionlint : actionlint
 web             conda    typescript=5.9 biome=2.4.10 : web/
-cross-rust      conda    $(echo rust{,-std-aarch64-{apple-darwin,unknown-linux-gnu}}=1.94.0) : cross-rust/
 python-linters  venv     ruff==0.17.8 mypy==2.5.0 : python-linters/ ruff mypy
 selenium        venv     selenium==4.51.0 : selenium/
 wheels          wheels   etcd3gw==2.8.0 : wheels/
