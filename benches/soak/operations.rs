@@ -148,7 +148,7 @@ impl Client {
             let create =
                 pb::WatchCreateRequest { key: key(number), range_end, watch_id, ..Default::default() };
             let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id });
-            let cancel = Some(cancel).filter(|_| self.is_long_lived || !number.is_multiple_of(RARE));
+            let cancel = (self.is_long_lived || !number.is_multiple_of(RARE)).then_some(cancel);
             for request in std::iter::once(RequestUnion::CreateRequest(create)).chain(cancel) {
                 requests
                     .send(pb::WatchRequest { request_union: Some(request) })

@@ -85,7 +85,7 @@ impl ArchiveTarget {
             let largest = objects.iter().flatten().map(Bytes::len).max().unwrap_or_default();
             batch_size =
                 (FETCH_BATCH_BYTES / largest.max(1)).clamp(2, MAX_CONCURRENT_FETCHES.min(2 * batch_size));
-            Some(objects).filter(|_| !names.is_empty())
+            (!names.is_empty()).then_some(objects)
         };
         std::iter::from_fn(fetch).flatten()
     }

@@ -20,7 +20,7 @@ impl Archive {
             if let Some(full_backup) = self.usable_full_backup(timeline, number)? {
                 let segments = self.segments_from(timeline, number)?;
                 let is_contiguous = (number..).zip(segments).all(|(expected, found)| expected == found);
-                return Ok(Some(full_backup).filter(|_| is_contiguous));
+                return Ok(is_contiguous.then_some(full_backup));
             }
         }
         Ok(None)

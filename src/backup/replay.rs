@@ -317,7 +317,7 @@ impl Replay {
             last_segment: full_backup.number,
             point: full_backup.header.end,
             has_reached_bound: false,
-            last_reliable: Some(full_backup.header.end).filter(|_| !full_backup.header.is_end_unreliable),
+            last_reliable: (!full_backup.header.is_end_unreliable).then_some(full_backup.header.end),
             has_unreliable_effects: full_backup.header.is_end_unreliable,
             next_reliable: None,
             broken_by: None,

@@ -363,7 +363,7 @@ impl Applier {
                 Ok(Outcome::Members(members))
             }
             Kind::Downgrade(request) => {
-                self.tables.members.set_downgrade(Some(request.ver).filter(|_| request.enabled));
+                self.tables.members.set_downgrade(request.enabled.then_some(request.ver));
                 self.needed_release = self.tables.needed_release();
                 Ok(Outcome::Member)
             }

@@ -17,7 +17,6 @@ use crate::telemetry::logging;
 const SIGNAL_DELIVERY_TIME: Duration = Duration::from_millis(10);
 
 /// Runs the server until a signal or an error stops it. Prints the error, if there is one.
-#[must_use]
 pub fn run(config: Config) -> ExitCode {
     let has_other_log_outputs = config.log.has_other_outputs();
     match serve(config) {

@@ -300,7 +300,7 @@ impl ReadOptions {
         }
         let variables = AwsVariables::from_env(&std::env::vars_os().collect::<Vec<_>>());
         let warn = |cause: &str| {
-            terminal::print_error(&format!("Warning: {cause}"));
+            terminal::print_stderr(&format!("Warning: {cause}"));
         };
         let archive =
             Archive::open_with_retries(location, self.backup_key_file.as_deref(), &variables, warn)?;
@@ -333,7 +333,7 @@ impl OpenBackup {
 
 /// Prints a status line. Output errors are ignored, so that the work continues and determines the exit code.
 fn print_line(line: &str) {
-    terminal::print(&format!("{line}\n"));
+    let _ = terminal::print(&format!("{line}\n"));
 }
 
 /// Prints the command's main output, and fails if it cannot be written.

@@ -186,7 +186,7 @@ fn run_case(
 fn run_kube((options, access): (kube::KubeOptions, AccessArguments)) -> Result<ExitCode, ExitCode> {
     let result = block_on(async {
         let servers = TargetServers::from_arguments(&access).await?;
-        terminal::print_error(&format!("decklog bench: the target is {}", servers.endpoints.join(",")));
+        terminal::print_stderr(&format!("decklog bench: the target is {}", servers.endpoints.join(",")));
         kube::drive(&options, &servers).await
     })?;
     let text =

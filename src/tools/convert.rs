@@ -107,7 +107,7 @@ impl Directory {
         convert: impl FnOnce(&Conversion<'_>) -> Result<Converted, convert::Error>,
     ) -> ExitCode {
         let report = |line: &str| {
-            terminal::print_error(line);
+            terminal::print_stderr(line);
         };
         let converted = check_owner(owner).and_then(|()| self.config()).and_then(|config| {
             Ok(convert(&Conversion { config: &config, is_dry_run: self.dry_run, report: &report })?)

@@ -195,7 +195,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
         && noun == "snapshot"
         && verb != "save"
     {
-        terminal::print_error(&format!("Deprecated: Use `etcdutl snapshot {verb}` instead.\n"));
+        terminal::print_stderr(&format!("Deprecated: Use `etcdutl snapshot {verb}` instead.\n"));
         // Scripts pass the same global flags to all commands, so drop those that etcdutl does not accept.
         if line.drop_global_flags("write_out") {
             utl::warn_about_connection_flags();

@@ -72,7 +72,7 @@ pub(super) fn suggest(binary: &Path, args: &[OsString]) {
         };
         let was_tried = files.iter().all(is_given) && !words.iter().any(|word| word.contains("http://"));
         if is_installed && !was_tried {
-            terminal::print_error(&format!(
+            terminal::print_stderr(&format!(
                 "Found {name} etcd certificates on this host. To use them, run:\n  {sudo}{command}"
             ));
         }

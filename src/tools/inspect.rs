@@ -322,10 +322,7 @@ impl Report {
 
 /// Formats the value of a table row as a list of big-endian 64-bit integers.
 fn numbers(value: &[u8]) -> String {
-    let numbers = value.chunks_exact(8).map(|bytes| {
-        let bytes: [u8; 8] = bytes.try_into().expect("chunks of eight bytes");
-        i64::from_be_bytes(bytes).to_string()
-    });
+    let numbers = value.as_chunks::<8>().0.iter().map(|bytes| i64::from_be_bytes(*bytes).to_string());
     numbers.collect::<Vec<_>>().join(", ")
 }
 

@@ -95,10 +95,10 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     // Abort on a panic, except in the storage engine, which panics on some kinds of corruption. Those panics are caught
     // and become errors, and are not printed.
     process::abort_on_panic(|reason| {
-        terminal::print_error(reason);
+        terminal::print_stderr(reason);
     });
     if let Some(reason) = DivergedMark::of(&options.data_dir).reason() {
-        terminal::print_error(&format!("decklog rescue: warning: {reason}"));
+        terminal::print_stderr(&format!("decklog rescue: warning: {reason}"));
     }
     match options.rescue() {
         Ok(report) => {
@@ -145,7 +145,7 @@ impl Options {
         if needs.is_empty() {
             return Ok(());
         }
-        terminal::print_error(&report.findings().join("\n"));
+        terminal::print_stderr(&report.findings().join("\n"));
         Err(Error::NeedsConsent(needs.join(" ")))
     }
 

@@ -112,7 +112,7 @@ impl Resize {
     async fn run(&self) -> Result<String, Error> {
         let no_effect = |flag| format!("{flag} has no effect: pods stop without waiting for quorum.\n");
         if self.pre_stop.chart_own_probe.is_some() {
-            terminal::print(&no_effect("--chart-own-probe"));
+            let _ = terminal::print(&no_effect("--chart-own-probe"));
         }
         if self.pre_stop.stop_anyway {
             return Ok(no_effect("--stop-anyway"));
@@ -223,7 +223,7 @@ impl Resize {
 impl ResizeProgress {
     fn report(&mut self, reason: String) {
         if reason != self.waits_for {
-            terminal::print(&format!("Waiting: {reason}.\n"));
+            let _ = terminal::print(&format!("Waiting: {reason}.\n"));
             self.waits_for = reason;
         }
     }

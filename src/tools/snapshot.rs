@@ -118,14 +118,14 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     match result {
         Ok(text) => terminal::print(&text),
         Err(error) => {
-            terminal::print_error(&format!("Error: {error}"));
+            terminal::print_stderr(&format!("Error: {error}"));
             error.exit_code()
         }
     }
 }
 
 fn warn(text: &str) {
-    terminal::print_error(&format!("Warning: {text}"));
+    terminal::print_stderr(&format!("Warning: {text}"));
 }
 
 async fn save(options: &SaveOptions) -> Result<String, Error> {

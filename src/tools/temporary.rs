@@ -123,7 +123,7 @@ fn warn_about_abandoned_dirs(parent: &Path, prefix: &str) {
             // The run that owned the directory may have just removed it.
             && path.exists()
         {
-            terminal::print_error(&format!(
+            terminal::print_stderr(&format!(
                 "Warning: an earlier run left an unencrypted copy in {path:?}; delete that directory."
             ));
         }

@@ -23,31 +23,36 @@ pub fn print(text: &str) -> ExitCode {
     }
 }
 
-/// Prints a line to standard error, ignoring write errors, and returns `ExitCode::FAILURE`.
+/// Prints a line to standard error, and returns `ExitCode::FAILURE`.
 pub fn print_error(line: &str) -> ExitCode {
+    print_stderr(line);
+    ExitCode::FAILURE
+}
+
+/// Prints a line to standard error, ignoring write errors.
+pub(crate) fn print_stderr(line: &str) {
     // If standard error cannot be written, there is nowhere left to report that.
     io::stderr().write_all(format!("{line}\n").as_bytes()).unwrap_or_default();
-    ExitCode::FAILURE
 }
 
 /// Prints a hint only if standard error is a terminal, so that scripts see the same output as with etcd's tools.
 pub(crate) fn hint(text: &str) {
     if io::stderr().is_terminal() {
-        print_error(&format!("Hint: {text}"));
+        print_stderr(&format!("Hint: {text}"));
     }
 }
 
 /// Prints a prompt and reads a line from standard input. On a terminal, the input is not echoed.
 pub(crate) fn prompt_password(prompt: &str) -> io::Result<String> {
     let read_password = || {
-        print(prompt);
+        let _ = print(prompt);
         read_line()
     };
     if io::stdin().is_terminal() {
         return password::without_echo(read_password);
     }
     let line = read_password()?;
-    print("\n");
+    let _ = print("\n");
     Ok(line)
 }
 
@@ -98,7 +103,7 @@ impl ByteProgress {
         self.bar.set_position(done);
         if self.bar.is_hidden() && Instant::now() >= self.next_line {
             self.next_line = Instant::now() + Self::LINE_INTERVAL;
-            print_error(&format!("{}: {} of {} MB", self.work, done / 1_000_000, total / 1_000_000));
+            print_stderr(&format!("{}: {} of {} MB", self.work, done / 1_000_000, total / 1_000_000));
         }
     }
 }

@@ -216,7 +216,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     match result {
         Ok(text) => terminal::print(&text),
         Err(error) => {
-            terminal::print_error(&format!("Error: {error}"));
+            terminal::print_stderr(&format!("Error: {error}"));
             error.exit_code()
         }
     }
@@ -224,12 +224,12 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 
 /// Prints a line to standard error, where etcdutl writes its log output. Returns an empty string for standard output.
 fn print_to_stderr(line: String) -> String {
-    terminal::print_error(line.trim_end());
+    terminal::print_stderr(line.trim_end());
     String::new()
 }
 
 fn warn(text: &str) {
-    terminal::print_error(&format!("Warning: {text}"));
+    terminal::print_stderr(&format!("Warning: {text}"));
 }
 
 /// Returns the major and minor parts of the compatible etcd version, such as "3.7".

@@ -29,7 +29,7 @@ pub(super) fn unknown(prefixes: &[&str]) -> Vec<UnknownVariable> {
 /// Prints a warning for each unknown variable that begins with one of `prefixes`.
 pub(super) fn warn(prefixes: &[&str]) {
     for variable in unknown(prefixes) {
-        terminal::print_error(&format!("Warning: {}", variable.warning));
+        terminal::print_stderr(&format!("Warning: {}", variable.warning));
     }
 }
 

@@ -122,7 +122,7 @@ fn inspect_does_not_change_a_damaged_directory() {
             create_random_directory(directory.path(), &mut random);
             let before = contents(directory.path());
             // The exit code depends on the random files.
-            inspect(directory.path());
+            let _ = inspect(directory.path());
             assert!(
                 contents(directory.path()) == before,
                 "seed {seed}: `decklog inspect` changed the directory"

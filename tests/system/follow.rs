@@ -1,6 +1,8 @@
 //! Tests of `decklog backup follow`. Here, a *follower* is a process that runs this command, and the *source* is the
 //! cluster that it backs up, usually real etcd. This file holds the shared helpers.
 
+#![expect(clippy::single_range_in_vec_init, reason = "the tests compare lists of revision ranges")]
+
 mod downloads;
 mod faults;
 mod leases;

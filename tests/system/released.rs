@@ -241,8 +241,9 @@ fn backups_of_etcd_open() {
         open.current_dir(dir.path()).env("ETCD_BACKUP_KEY_FILE", "key");
         open.args(["open", "backup", "--"]).arg(decklog_program()).args(["ctl", "get", "", "--prefix"]);
         // This is the digest of the 198 keys and values that the release itself reads from its backup.
-        let digest = Sha1::digest(output(&mut open));
-        assert_eq!(format!("{digest:x}"), "30519e8dbd9422f83915099a99343eb644e8eb5d", "{}", release.commit);
+        let digest: String =
+            Sha1::digest(output(&mut open)).iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(digest, "30519e8dbd9422f83915099a99343eb644e8eb5d", "{}", release.commit);
     }
 }
 

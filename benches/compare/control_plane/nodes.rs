@@ -68,7 +68,7 @@ impl Node {
     pub async fn run(mut self, nodes: u32, tally: SharedTally) {
         let mut ticks = interval_at(Instant::now() + LEASE_INTERVAL * self.number / nodes, LEASE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        for renewal in self.number.. {
+        for renewal in self.number..u32::MAX {
             ticks.tick().await;
             tally.record_error(self.renew().await);
             if renewal.is_multiple_of(RENEWALS_PER_STATUS) {

@@ -117,7 +117,7 @@ impl Workload {
 async fn roll(api: Api, size: Size, tally: SharedTally) {
     let mut ticks = tokio::time::interval(ROLL_PERIOD / size.deployments);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-    for rollout in 0.. {
+    for rollout in 0..u32::MAX {
         ticks.tick().await;
         let change =
             json!({"spec": {"template": {"metadata": {"annotations": {"turn": rollout.to_string()}}}}});

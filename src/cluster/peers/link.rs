@@ -163,7 +163,7 @@ impl LinkTask {
     async fn run(mut self) {
         let mut back_off = FIRST_BACK_OFF;
         let mut failures = FailureLog::default();
-        for attempt in 0.. {
+        for attempt in 0..usize::MAX {
             let (url, address, channel) = self.addresses[attempt % self.addresses.len()].clone();
             *self.current_channel.lock() = channel;
             let mut started_at = Instant::now();

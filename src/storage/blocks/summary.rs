@@ -42,8 +42,8 @@ pub(super) fn encode(entries: &[BlockEntry], block_bytes: usize) -> Option<Vec<u
 /// file space may be reused, and a row may then point to a different summary.
 pub(super) fn set_block(summary: &mut [u8], block: Extent) {
     let numbers = [block.file, block.start, block.length];
-    for (field, number) in summary.chunks_exact_mut(4).zip(numbers) {
-        field.copy_from_slice(&number.to_le_bytes());
+    for (field, number) in summary.as_chunks_mut::<4>().0.iter_mut().zip(numbers) {
+        *field = number.to_le_bytes();
     }
 }
 

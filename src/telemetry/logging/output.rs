@@ -123,7 +123,7 @@ impl LogOutput {
 /// Returns whether a file ends in the middle of a line, as happens if a process exits while the disk is full.
 fn ends_inside_a_line(fd: BorrowedFd<'_>) -> bool {
     let last_byte = || -> io::Result<u8> {
-        let mut last = [b'\n'];
+        let mut last = *b"\n";
         let status = rustix::fs::fstat(fd)?;
         // Read the last byte through a new descriptor, because `fd` may be write-only.
         if rustix::fs::FileType::from_raw_mode(status.st_mode).is_file()

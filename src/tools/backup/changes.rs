@@ -54,7 +54,7 @@ pub(super) fn run(backup: &OpenBackup, filter: &ChangeFilter) -> Result<(), Erro
         return Err(Error::Reported);
     }
     if !search.has_matches {
-        terminal::print_error(&format!("No matching changes in {}", search.ranges.join("; or in ")));
+        terminal::print_stderr(&format!("No matching changes in {}", search.ranges.join("; or in ")));
     }
     Ok(())
 }
@@ -66,13 +66,13 @@ impl Search {
         match &error {
             backup::Error::Unusable { defect, .. } if error.is_key_mismatch() => {
                 if self.key_mismatches.insert(defect.to_string()) {
-                    terminal::print_error(&format!(
+                    terminal::print_stderr(&format!(
                         "decklog backup: cannot list the part of the backup that {defect}"
                     ));
                 }
             }
             _ => {
-                terminal::print_error(&format!("Warning: {error}"));
+                terminal::print_stderr(&format!("Warning: {error}"));
                 self.defective_segments += 1;
             }
         }

@@ -209,7 +209,7 @@ impl PointSelector {
             return Err(broken(defect, Some(replay.point)));
         }
         for defect in &outcome.skipped {
-            terminal::print_error(&format!("Warning: {defect}; using an earlier full backup"));
+            terminal::print_stderr(&format!("Warning: {defect}; using an earlier full backup"));
         }
         let last = replay.point;
         // If this range of restore points ends before the timeline does, prefer reporting a defective full backup to

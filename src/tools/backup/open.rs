@@ -125,7 +125,7 @@ impl OpenCommand {
             directory.check_space(file.state.pair_bytes())?;
             let name = file.name.clone();
             if file.state.pair_bytes() == 0 {
-                terminal::print_error(&format!(
+                terminal::print_stderr(&format!(
                     "Warning: {name} has no keys. etcd stores v2 API keys outside its database, so only etcd \
                      itself can show them."
                 ));
@@ -160,7 +160,7 @@ impl OpenCommand {
         if let Some((executable, args)) = self.command.split_first() {
             // Print the summary of the opened data to standard error, because standard output belongs to the user's
             // command.
-            terminal::print_error(&summary);
+            terminal::print_stderr(&summary);
             return run_command(Command::new(executable).args(args).env("ETCDCTL_ENDPOINTS", endpoint)).await;
         }
         let console = ConsoleServer::for_copy(client, name, !self.writable).await.map_err(Error::Runtime)?;

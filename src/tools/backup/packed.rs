@@ -120,7 +120,7 @@ impl Unpacked {
         }
         if let Some((name, _)) = found.get(wanted - 1).filter(|_| entry.is_some() || found.len() == 1) {
             if let Some(skipped) = skipped.filter(|_| entry.is_none()) {
-                terminal::print_error(&format!(
+                terminal::print_stderr(&format!(
                     "decklog: skipped {skipped}, which is corrupt, not a snapshot, or in an unsupported format"
                 ));
             }

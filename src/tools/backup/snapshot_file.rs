@@ -86,7 +86,7 @@ impl SnapshotFile {
         match checked {
             Err(etcd_files::Error::WrongDigest { .. }) => return Err(Error::WrongDigest(name)),
             Err(etcd_files::Error::NoDigest) if state.is_ok() => {
-                terminal::print_error(&format!(
+                terminal::print_stderr(&format!(
                     "Warning: {name} has no digest, so corruption may go undetected. If it was copied from a \
                      data directory, etcd's WAL may contain newer writes."
                 ));

@@ -44,7 +44,7 @@ pub(super) fn check(matches: &ArgMatches) -> CtlResult {
                 .any(|(id, command)| is_variable_for(id) && matches.subcommand_name() == Some(command))
         {
             // Print only the variable's name, because its value may be a secret.
-            terminal::print_error(&format!("Warning: unrecognized environment variable {variable}"));
+            terminal::print_stderr(&format!("Warning: unrecognized environment variable {variable}"));
         }
     }
     Ok(())

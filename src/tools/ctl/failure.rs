@@ -78,7 +78,7 @@ impl Exit {
     /// use this to print the message in their own format.
     pub(super) fn into_text(self) -> String {
         if let Some(cause) = self.cause {
-            terminal::print_error(&format!("Cause: {cause}"));
+            terminal::print_stderr(&format!("Cause: {cause}"));
         }
         self.text
     }
@@ -87,7 +87,7 @@ impl Exit {
         let code = self.code;
         let text = self.into_text();
         if !text.is_empty() {
-            terminal::print_error(&format!("Error: {text}"));
+            terminal::print_stderr(&format!("Error: {text}"));
         }
         code.into()
     }

@@ -313,7 +313,7 @@ impl DelFlags {
         }
         let (key, range_end) = self.choice.parse_range("del", &self.words)?;
         if self.words.len() == 2 && !self.range {
-            terminal::print_error(&format!(
+            terminal::print_stderr(&format!(
                 "Warning: the keys from {} up to {} will be deleted in two seconds; --range skips this delay",
                 go::quote(&key),
                 go::quote(&range_end)

@@ -189,7 +189,9 @@ async fn call_all<C: UnaryCall + Copy>(
             (endpoint, Ok(response)) => found.push((endpoint, response)),
             (endpoint, Err(exit)) => {
                 let why = failed.insert(exit.into_text());
-                terminal::print_error(&format!("Failed to get the {subject} of endpoint {endpoint} ({why})"));
+                terminal::print_stderr(&format!(
+                    "Failed to get the {subject} of endpoint {endpoint} ({why})"
+                ));
             }
         }
     }
@@ -220,7 +222,7 @@ async fn health(endpoint: Endpoint) -> Health {
                 format!("Active Alarm(s): {}", names.collect::<String>())
             }
             Err(error) => {
-                terminal::print_error(&format!("Cause: {error}"));
+                terminal::print_stderr(&format!("Cause: {error}"));
                 "Unable to fetch the alarm list".to_owned()
             }
         },
@@ -256,7 +258,7 @@ fn print_health(printer: Printer, all: &[Health]) -> CtlResult {
     let printed = output.lines(healthy.iter().map(line)).print();
     for Health { endpoint, error, .. } in unhealthy.iter().filter(|_| printer.format == OutputFormat::Simple)
     {
-        terminal::print_error(&format!("{endpoint} is unhealthy: failed to commit proposal: {error}"));
+        terminal::print_stderr(&format!("{endpoint} is unhealthy: failed to commit proposal: {error}"));
     }
     if unhealthy.is_empty() { printed } else { Err(Exit::new(FAILED, "unhealthy cluster")) }
 }
@@ -325,7 +327,7 @@ pub(super) async fn defragment(choice: &EndpointChoice, context: &Context) -> Ct
         match done {
             Ok(_) => result = result.and(print(format!("Finished defragmenting {what}\n"))),
             Err(exit) => {
-                terminal::print_error(&format!("Failed to defragment {what}. ({})", exit.into_text()));
+                terminal::print_stderr(&format!("Failed to defragment {what}. ({})", exit.into_text()));
                 result = Err(Exit::quiet(FAILED));
             }
         }

@@ -151,7 +151,7 @@ async fn interact(context: &Context, env_range: &[OsString]) -> CtlResult {
 /// Prints the responses of a watch, and runs `command` for each event, until the watch is canceled.
 async fn follow(watch: CtlResult<ResumingWatch>, printer: Printer, command: Vec<OsString>) -> CtlResult {
     let failed = |exit: Exit| {
-        terminal::print_error(&format!("watch was canceled ({})", exit.into_text()));
+        terminal::print_stderr(&format!("watch was canceled ({})", exit.into_text()));
         show(printer, &WatchResponse { canceled: true, ..WatchResponse::default() }, &[])
     };
     let mut watch = match watch {
@@ -167,7 +167,7 @@ async fn follow(watch: CtlResult<ResumingWatch>, printer: Printer, command: Vec<
         if response.canceled {
             let is_compacted = response.compact_revision != 0;
             let why = if is_compacted { ClientError::Compacted.text() } else { &response.cancel_reason };
-            terminal::print_error(&format!("watch was canceled ({why})"));
+            terminal::print_stderr(&format!("watch was canceled ({why})"));
             return show(printer, &response, &[]);
         }
         if response.events.is_empty() {
@@ -225,7 +225,7 @@ async fn run_for_event(command: &[OsString], revision: i64, event: &Event) -> Ct
     ];
     execute(command, &variables).await.map_err(|exit| {
         let words: Vec<_> = command.iter().map(|word| go::quote(word.as_encoded_bytes())).collect();
-        terminal::print_error(&format!("command [{}] error ({})", words.join(" "), exit.into_text()));
+        terminal::print_stderr(&format!("command [{}] error ({})", words.join(" "), exit.into_text()));
         Exit::quiet(FAILED)
     })
 }

@@ -186,7 +186,7 @@ impl V2Endpoints {
         let (path, body) = call.target_and_body();
         if self.prints_requests {
             let data = if body.is_empty() { String::new() } else { format!(" -d {body:?}") };
-            terminal::print_error(&format!("cURL Command: curl -X {} {url}{path}{data}", call.method));
+            terminal::print_stderr(&format!("cURL Command: curl -X {} {url}{path}{data}", call.method));
         }
         let mut request = Request::builder()
             .method(&call.method)

@@ -127,7 +127,7 @@ impl V2Failure {
             Self::Sync(_) => (format!("Error:  {}", self.cause()), BAD_CONNECTION),
             _ => (format!("Error:  {}", self.cause()), SERVER_ERROR),
         };
-        terminal::print_error(&line);
+        terminal::print_stderr(&line);
         code.into()
     }
 

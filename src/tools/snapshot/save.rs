@@ -165,7 +165,7 @@ async fn fetch(
 
 async fn print_wait_notice() -> ! {
     tokio::time::sleep(WAIT_NOTICE_DELAY).await;
-    terminal::print_error(
+    terminal::print_stderr(
         "waiting for the server, which may read its whole store before it sends the first byte",
     );
     std::future::pending().await

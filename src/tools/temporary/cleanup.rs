@@ -106,7 +106,7 @@ fn clean_up_and_exit(kind: SignalKind) {
 
 fn remove_or_report(path: &Path) {
     if let Err(error) = remove(path) {
-        terminal::print_error(&format!("decklog: cannot remove the unfinished {}: {error}", path.display()));
+        terminal::print_stderr(&format!("decklog: cannot remove the unfinished {}: {error}", path.display()));
     }
 }
 

@@ -49,7 +49,7 @@ pub async fn put_several(cluster: &Cluster, member: usize, name: &str, acknowled
 async fn write_until_logs_are_truncated(cluster: &Cluster, acknowledged: &mut Acknowledged) {
     let first_segment = |member: usize| cluster.data_dir(member).join("member/wal/0000000000000001.wal");
     let truncated = tokio::time::timeout(LIMIT, async {
-        for number in 0.. {
+        for number in 0..u32::MAX {
             put(cluster, 0, format!("large {}", number % 8), vec![VALUE_BYTE; VALUE_BYTES], acknowledged)
                 .await;
             if (0..3).all(|member| !first_segment(member).exists()) {

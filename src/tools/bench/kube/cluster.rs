@@ -90,7 +90,7 @@ async fn run_node(
     first: Instant,
 ) {
     let mut renewals = interval_at(first, NODE_LEASE_INTERVAL);
-    for renewal in number.. {
+    for renewal in number..u64::MAX {
         renewals.tick().await;
         leases.update("renew lease", &mut node.lease, LEASE_BYTES, 0).await;
         if renewal.is_multiple_of(RENEWALS_PER_STATUS) {
@@ -143,7 +143,7 @@ async fn renew_master_lease(mut caller: KubeCaller) {
 /// Periodically sends the reads that an API server cannot serve from its watch cache.
 async fn read(mut caller: KubeCaller) {
     let mut reads = interval(READ_INTERVAL);
-    for iteration in 0.. {
+    for iteration in 0..usize::MAX {
         reads.tick().await;
         for (request, key) in [
             ("get", "/registry/minions/node-000000"),

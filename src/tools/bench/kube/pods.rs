@@ -67,7 +67,7 @@ impl RunningPods {
 pub async fn run(caller: KubeCaller, events: EventWriter, options: KubeOptions, mut running: RunningPods) {
     let mut starts = interval(Duration::from_secs_f64(1.0 / options.churn));
     let mut lifecycles = JoinSet::new();
-    for number in running.next.. {
+    for number in running.next..u64::MAX {
         starts.tick().await;
         while lifecycles.try_join_next().is_some() {}
         let (started, new_pod) = oneshot::channel();

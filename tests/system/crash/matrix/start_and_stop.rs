@@ -18,7 +18,7 @@ fn inject_fault(cluster: &TestCluster, fault: &str, pattern: &str) {
 async fn a_failed_read_during_a_start_erases_nothing() {
     let prepared = TestCluster::prepared(1).await;
     let Some(library) = library_or_skip("a failed read", "bad_disk", prepared.directory()) else { return };
-    for number in 1.. {
+    for number in 1..u32::MAX {
         let mut cluster = prepared.copy();
         cluster.library = Some(library.clone());
         inject_fault(&cluster, &format!("large-read-error {number}"), "member/store/db-*/db");
@@ -47,7 +47,7 @@ async fn a_store_without_a_checksum_is_recovered_twice() {
         prepared.write(0, vec![put("filler", "x", 1000)]).await;
     }
     prepared.stop_all().await;
-    for number in 1.. {
+    for number in 1..u32::MAX {
         let mut cluster = prepared.copy();
         for marker in files::matching(&cluster.data(0), &["member/store/db-*/rows-are-summed*"]) {
             fs::remove_file(marker).expect("removed");

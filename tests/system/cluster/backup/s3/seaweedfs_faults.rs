@@ -184,7 +184,7 @@ async fn check_refused_manifest(s3: &S3) {
     let (mut refusals, manifests) = (0..6, Arc::new(Mutex::new(BTreeSet::new())));
     let seen = manifests.clone();
     proxy.set_rule(move |request| {
-        let path = Some(request.uri().path()).filter(|_| request.method() == Method::PUT)?;
+        let path = (request.method() == Method::PUT).then(|| request.uri().path())?;
         seen.lock().extend(path.ends_with("/manifest").then(|| path.to_owned()));
         (path.ends_with("/manifest") && refusals.next().is_some()).then_some(Fault::Respond(503, ""))
     });
