@@ -98,8 +98,9 @@ fn remove_varying_fields(value: &mut Value) {
 #[tokio::test]
 async fn json_responses_match_etcd() {
     let Some(etcd) = peer_or_skip("json_responses_match_etcd", "etcd") else { return };
-    let (etcd, decklog) =
-        (Server::start(&etcd, &["--unsafe-no-fsync"]).await, Server::start(decklog_program(), &[]).await);
+    let etcd = Server::start(&etcd, &["--unsafe-no-fsync"]).await;
+    // `*` is etcd's default.
+    let decklog = Server::start(decklog_program(), &["--cors=*"]).await;
     let send = |server: &Server, path: &str, body: &str| post(server.launch.client_port, path, body);
     for (path, body) in CALLS {
         let path = format!("/v3/{path}");

@@ -106,8 +106,10 @@ async fn serve(binary: &std::path::Path, flags: &[&str], has_http: bool) -> (Ser
 async fn start_both(test: &str, flags: &[&str], has_http: bool) -> Option<ServerPair> {
     let binary = peer_or_skip(test, "etcd")?;
     let etcd_flags = [&["--unsafe-no-fsync"], flags].concat();
+    // `*` is etcd's default.
+    let flags = [&["--cors=*"], flags].concat();
     let ((etcd, etcd_ports), (decklog, decklog_ports)) =
-        tokio::join!(serve(&binary, &etcd_flags, has_http), serve(decklog_program(), flags, has_http));
+        tokio::join!(serve(&binary, &etcd_flags, has_http), serve(decklog_program(), &flags, has_http));
     Some(ServerPair { etcd, decklog, etcd_ports, decklog_ports })
 }
 

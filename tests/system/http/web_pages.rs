@@ -67,6 +67,19 @@ async fn a_rebound_page_cannot_read_v2_keys() {
     assert_eq!(send(&server, "GET /v2/keys/", BROWSER), 200);
 }
 
+/// A page can request a URL without an `Origin`, and then read the response from the browser's cache if it allows that.
+#[tokio::test]
+async fn a_cached_response_is_readable_by_other_sites_only_with_cors() {
+    for (flags, expected) in [(&["--enable-v2"][..], None), (&["--enable-v2", "--cors=*"], Some("*"))] {
+        let server = Server::start(decklog_program(), flags).await;
+        for path in ["/v2/keys/", "/metrics"] {
+            let response = http_client::get(server.launch.client_port, path);
+            assert_eq!(response.status, 200, "{path}");
+            assert_eq!(response.header("access-control-allow-origin"), expected, "{path}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn own_pages_and_other_clients_are_served_by_default() {
     let flags = ["--enable-ui", "--advertise-client-urls=http://Store.example:2379"];

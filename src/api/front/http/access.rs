@@ -53,6 +53,11 @@ impl HttpAccess {
 
     /// Returns the `Access-Control-Allow-Origin` value for a request, or `None` if its origin is not allowed.
     pub fn origin(&self, request_headers: &HeaderMap) -> Option<HeaderValue> {
+        // A page can make a browser cache the response to a GET request that has no `Origin`. With `*` in that
+        // response, the page could then read it from the cache, without a request that the member could reject.
+        if self.origins.is_empty() {
+            return None;
+        }
         if allows(&self.origins, ANY) {
             return Some(HeaderValue::from_static(ANY));
         }
