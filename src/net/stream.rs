@@ -42,6 +42,15 @@ impl Stream {
             Self::Tls(stream) => stream.get_ref().1.peer_certificates(),
         }
     }
+
+    /// Limits how many bytes an accepted TLS connection keeps while its socket is full.
+    pub(crate) fn limit_tls_buffer(&mut self, bytes: usize) {
+        if let Self::Tls(stream) = self
+            && let TlsStream::Server(stream) = &mut **stream
+        {
+            stream.get_mut().1.set_buffer_limit(Some(bytes));
+        }
+    }
 }
 
 impl AsyncRead for Stream {

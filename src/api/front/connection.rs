@@ -46,6 +46,8 @@ const MAX_HEADER_BYTES: u32 = 256 << 10;
 /// The maximum size of an HTTP/1 request's first line and headers, and of hyper's buffers. A connection keeps its read
 /// buffer while it is idle, so this must be well below the memory that the connection limit allows for each.
 const MAX_HTTP1_HEAD_BYTES: usize = 32 << 10;
+/// How many encrypted bytes a client's connection may keep outside the memory budget. This is one TLS record.
+const MAX_TLS_BUFFER_BYTES: usize = 16 << 10;
 /// The maximum number of headers in an HTTP/1 request. Go has no such limit, but hyper allocates space for this many
 /// headers for each request.
 const MAX_HEADERS: usize = 1000;
@@ -140,9 +142,13 @@ pub async fn serve(
     socket.set_nodelay()?;
     slot.begin().await;
     let mut close_signal = CloseSignal { stop: EndSignal::new(stopping), slot };
-    let Some(stream) = accept_tls(socket, security, serves, &mut close_signal).await else {
+    let Some(mut stream) = accept_tls(socket, security, serves, &mut close_signal).await else {
         return Ok(());
     };
+    let is_client = serves.grpc || serves.http == HttpScope::All;
+    if is_client {
+        stream.limit_tls_buffer(MAX_TLS_BUFFER_BYTES);
+    }
     let caller = Arc::new(Caller::of(&stream));
     let Some((protocol, mut stream)) = detect_protocol(stream, &mut close_signal).await? else {
         return Ok(());
@@ -151,7 +157,6 @@ pub async fn serve(
         slot.set_member();
         return Ok(dispatcher.members.receive_messages(stream.into_inner().into()).await?);
     }
-    let is_client = serves.grpc || serves.http == HttpScope::All;
     let account = match is_client {
         true => Account::open(&dispatcher.budget, caller.to_string()),
         false => Account::internal().clone(),

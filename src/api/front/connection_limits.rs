@@ -25,7 +25,7 @@ use crate::base::system;
 /// and peer connections 64. The store's share is reserved separately.
 const RESERVED_FILES: usize = 138;
 /// One client connection is allowed for this many bytes of the memory limit. A connection uses less than half of this
-/// amount.
+/// amount, or three quarters if a TLS client stops reading.
 const MEMORY_PER_CONNECTION: usize = 128 << 10;
 const MAX_METRICS_CONNECTIONS: usize = 20;
 /// The limit for connections from other members, each of which opens several.

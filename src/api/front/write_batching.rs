@@ -22,8 +22,8 @@ use crate::base::yielding;
 use crate::net::Stream;
 
 /// The maximum number of bytes to buffer until the current poll of the connection ends. A full buffer is written out
-/// immediately.
-const MAX_BUFFERED_BYTES: usize = 64 << 10;
+/// immediately. Every connection whose client stops reading may keep this much outside the memory budget.
+const MAX_BUFFERED_BYTES: usize = 32 << 10;
 /// The buffer capacity that an idle connection may retain.
 const MAX_KEPT_BYTES: usize = 8 << 10;
 /// A write of at least this size bypasses the write buffer, after the buffered bytes have been written. The first such
@@ -237,6 +237,10 @@ impl<S: AsyncWrite + Cork + Unpin> WriteBatch<S> {
             unfinished => unfinished,
         };
         self.is_backed_up = written.is_pending();
+        if self.is_backed_up && self.buffered.len() - self.written < self.buffered.capacity() {
+            // The client may never read again, so keep only the unwritten bytes.
+            (self.buffered, self.written) = (self.buffered[self.written..].to_vec(), 0);
+        }
         if std::mem::take(&mut self.is_corked) {
             self.stream.cork(false)?;
         }

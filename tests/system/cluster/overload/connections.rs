@@ -4,11 +4,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use decklog::net::{Socket, WireProtocol};
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::sync::Mutex;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::super::members::channel;
@@ -19,6 +21,7 @@ use crate::support::scrape::Scrape;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 use crate::support::{http_client, limited};
+use crate::tls::{authority, client_tls, with_tls};
 
 const MEMORY_BYTES: usize = 256 << 20;
 /// One connection is permitted for each 128 KiB. A few are left for the test's own requests.
@@ -37,10 +40,13 @@ struct Member {
 
 impl Member {
     async fn start() -> Self {
+        Self::launch(Launch::new(decklog_program(), &["--enable-v2"])).await
+    }
+
+    async fn launch(mut launch: Launch) -> Self {
         let files = getrlimit(Resource::Nofile).maximum;
         setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files })
             .expect("the hard limit is allowed");
-        let mut launch = Launch::new(decklog_program(), &["--enable-v2"]);
         limited::limit_to(&mut launch, MEMORY_BYTES, 0);
         Self { port: launch.client_port, server: Server::launch(launch).await }
     }
@@ -158,6 +164,37 @@ async fn grpc_clients_stay_within_the_memory_limit() {
             stalled::stall(member.port, 1, (RANGE, get.clone()), true).await
         })
         .await;
+}
+
+/// Short responses are copied into the connection's buffers, where the pools do not cover them.
+#[tokio::test]
+async fn unread_short_responses_stay_within_the_memory_limit() {
+    // In base64, a value of 10,000 bytes has over 13,000. Each stalled connection is charged for one response.
+    let all_have_stalled = ("decklog_memory_pool_used_bytes", CONNECTIONS * 13_000);
+    let (put, gets) = (Protocol::Json.put(10_000), Protocol::Json.get().repeat(100));
+    let member = Member::start().await;
+    http_requests::call(member.port, &put).await.expect("the put succeeds");
+    member
+        .stall("without TLS", all_have_stalled, async |_| http_requests::stall(member.port, &gets).await)
+        .await;
+    drop(member);
+
+    let (_dir, authority) = authority();
+    let tls = client_tls(&authority, "client").load().expect("the files are valid");
+    let (launch, url) = with_tls(decklog_program(), &authority, &[]);
+    let port: u16 = url.rsplit(':').next().and_then(|port| port.parse().ok()).expect("the URL has a port");
+    let (member, turn) = (Member::launch(launch).await, Mutex::new(()));
+    http_requests::call(member.port, &put).await.expect("the put succeeds");
+    let client = async |_: usize| {
+        // A member limits the number of unfinished handshakes, so connect one at a time.
+        let own_turn = turn.lock().await;
+        let socket = Socket::Tcp(http_requests::connect_with_small_buffers(port).await);
+        let stream =
+            tls.connect(socket, "127.0.0.1", WireProtocol::Http1).await.expect("the handshake succeeds");
+        drop(own_turn);
+        http_requests::stall_on(stream, &gets).await;
+    };
+    member.stall("with TLS", all_have_stalled, client).await;
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::Ipv4Addr;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
 /// The key of all JSON requests, which is `large` in base64.
@@ -100,11 +100,19 @@ pub async fn call(port: u16, request: &[u8]) -> io::Result<TcpStream> {
 
 /// Sends bytes on a new connection, and then neither sends nor reads. Never returns.
 pub async fn stall(port: u16, bytes: &[u8]) {
+    stall_on(connect_with_small_buffers(port).await, bytes).await;
+}
+
+pub async fn connect_with_small_buffers(port: u16) -> TcpStream {
     let socket = TcpSocket::new_v4().expect("a socket");
     // With loopback's large segments and buffers, the kernel would take a whole response off the server's hands.
     socket2::SockRef::from(&socket).set_tcp_mss(1400).expect("the size is valid");
     socket.set_recv_buffer_size(4 << 10).expect("the size is valid");
-    let mut socket = socket.connect((Ipv4Addr::LOCALHOST, port).into()).await.expect("the server listens");
+    socket.connect((Ipv4Addr::LOCALHOST, port).into()).await.expect("the server listens")
+}
+
+/// Like `stall`, but on a connection that is already open.
+pub async fn stall_on(mut socket: impl AsyncWrite + Unpin, bytes: &[u8]) {
     // The server may refuse the request before it has arrived, so ignore the result.
     drop(socket.write_all(bytes).await);
     std::future::pending().await
