@@ -49,7 +49,9 @@ impl Startup {
         if committed.mixed().is_some() {
             return Err(Error::startup_refused(Wait::LearnerOfEtcdIsForced(flag).to_string()));
         }
-        if !is_standby {
+        // Outside auto mode, `admit_force` polls for every member. It records a refusal, so that a restart with the same
+        // flags cannot act while the standby's link is down.
+        if !is_standby || !self.status.is_auto() {
             return Ok(());
         }
         let Some(url) = start::serving_voter(view, &self.tls).await else { return Ok(()) };

@@ -267,26 +267,33 @@ async fn force_is_refused_until_the_voters_lose_quorum() {
         cluster.count_at(voter, "first").await;
     }
     cluster.launch(standby).await;
-    cluster.kill(standby);
 
-    let before = (file_checksums(&cluster.data_dir(standby)), list_members(&cluster, 0).await);
-    cluster.add_flags(standby, &["--standby=false", "--force-new-cluster"]);
+    let before = list_members(&cluster, 0).await;
+    let cut = |cluster: &Cluster, voters: &[usize]| {
+        for voter in voters {
+            cluster.network.set(standby, *voter, Link { breaks_one_in: 1, ..Link::default() });
+        }
+    };
     // Even if only one voter is reachable, the standby refuses, because that voter has a leader.
     for unreachable in [&[][..], &[1, 2]] {
-        unreachable.iter().for_each(|voter| {
-            cluster.network.set(standby, *voter, Link { breaks_one_in: 1, ..Link::default() })
-        });
+        cluster.kill(standby);
+        cluster.add_flags(standby, &["--standby=false", "--force-new-cluster"]);
+        cut(&cluster, unreachable);
         let log = cluster.start_until_failure(standby).await;
-        assert!(log.contains(&format!("--force-new-cluster {REFUSED}")), "{log}");
+        assert!(log.contains("is refused, because the cluster still has a quorum"), "{log}");
+        // A supervisor restarts the process with the same flags, even while the voters are unreachable.
+        cut(&cluster, &[0, 1, 2]);
+        let log = cluster.start_until_failure(standby).await;
+        assert!(log.contains("is refused, because an earlier start"), "{log}");
         for voter in 0..3 {
             cluster.put_at(voter, "second", "").await;
         }
+        cluster.network.heal();
+        cluster.remove_flags(standby, 2);
+        cluster.launch(standby).await;
     }
-    assert_eq!((file_checksums(&cluster.data_dir(standby)), list_members(&cluster, 0).await), before);
+    assert_eq!(list_members(&cluster, 0).await, before);
 
-    cluster.network.heal();
-    cluster.remove_flags(standby, 2);
-    cluster.launch(standby).await;
     // Leave one voter that responds but has no leader.
     cluster.kill(1);
     cluster.kill(2);
