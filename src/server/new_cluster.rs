@@ -19,10 +19,8 @@ const SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a first startup waits for the backup to be listed.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Refuses to bootstrap an empty cluster with `--take-over`, or beside a backup that has data. With
-/// `--initial-cluster-state=auto`, the startup decision waits in both cases instead.
-///
-/// A member in a subdirectory of the data directory also prevents the bootstrap.
+/// Refuses to bootstrap an empty cluster with `--take-over`, beside a backup that has data, or one level above a member.
+/// With `--initial-cluster-state=auto`, the startup decision waits in these cases instead.
 ///
 /// An initial member that starts late finds the backup that its peers have begun. It may start if they run its cluster,
 /// because it then receives their data.
@@ -30,16 +28,8 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 /// `Stage` for the refusal. `DataDir` if the directory itself shows what is wrong.
 pub(super) async fn check_no_data_expected(config: &Config, tls: &Tls) -> Result<(), Error> {
-    // A volume that is mounted one level too high, or a shortened `--data-dir`, leaves the member in a subdirectory.
-    if let Some(nested) =
-        DataDirPaths::of(&data_dir(config), None).nested_member().filter(|_| !config.take_over)
-    {
-        return Err(Error::startup_refused(format!(
-            "{} holds no member, but {} does; set --data-dir to that directory, or move it elsewhere to bootstrap \
-             an empty cluster",
-            data_dir(config).display(),
-            nested.display()
-        )));
+    if let Some(refusal) = nested_member_refusal(config) {
+        return Err(Error::startup_refused(refusal));
     }
     let refusal = match &config.member.features.backup {
         _ if config.take_over => Wait::NothingToTakeOver,
@@ -51,6 +41,18 @@ pub(super) async fn check_no_data_expected(config: &Config, tls: &Tls) -> Result
         return Ok(());
     }
     Err(Error::startup_refused(format!("{} holds no member, and {refusal}", data_dir(config).display())))
+}
+
+/// Returns why no empty cluster may start, if a subdirectory of the data directory holds a member. That is the result of
+/// a volume that is mounted one level too high, or of a shortened `--data-dir`. `--take-over` has its own refusal.
+pub(super) fn nested_member_refusal(config: &Config) -> Option<String> {
+    let data_dir = data_dir(config);
+    let nested = DataDirPaths::of(&data_dir, None).nested_member().filter(|_| !config.take_over)?;
+    Some(format!(
+        "the subdirectory {} holds a member; set --data-dir to it, or move it out of {} to bootstrap an empty cluster",
+        nested.display(),
+        data_dir.display()
+    ))
 }
 
 /// Logs that a new cluster is being bootstrapped, and searches for existing data that the operator may have meant to

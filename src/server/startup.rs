@@ -21,8 +21,8 @@ use tokio::task::spawn_blocking;
 use super::open::{self, OpenedDataDir, OpenedLog, OpenedStore, ServerTls};
 use super::{Error, bootstrap, certificates, convert, new_cluster};
 use crate::cluster::start::{
-    self, BackupEnd, Decider, Directory, DiskSpace, ForcedRecovery, LocalMember, NextStep, PeerResponse,
-    PersistedState, PollRequest, RoundInput, StartStatus, WaitLog, stored_view, unix_millis,
+    self, BackupContent, BackupEnd, Decider, Directory, DiskSpace, ForcedRecovery, LocalMember, NextStep,
+    PeerResponse, PersistedState, PollRequest, RoundInput, StartStatus, WaitLog, stored_view, unix_millis,
 };
 use crate::config::Config;
 use crate::net::Tls;
@@ -224,7 +224,10 @@ impl Startup {
         self.decider.add_callers(self.status.take_callers());
         // Only a decision that has poll responses uses the cached backup content. `content` discards an expired value
         // after returning it, so do not call it for other decisions.
-        let backup = responses.as_ref().and_then(|_| self.backup.content());
+        let mut backup = responses.as_ref().and_then(|_| self.backup.content());
+        if matches!((directory, &backup), (Directory::Empty, Some(BackupContent::Empty))) {
+            backup = new_cluster::nested_member_refusal(&self.config).map(BackupContent::Blocked).or(backup);
+        }
         let backup_end = match self.config.member.features.backup {
             Some(_) => self.backup_end.map(|(end, _)| end),
             None => Some(BackupEnd::default()),

@@ -196,11 +196,16 @@ fn an_unknown_subcommand_fails() {
 
 #[tokio::test]
 async fn no_empty_cluster_starts_one_level_above_a_member() {
+    const REFUSAL: &str = "volume/data holds a member; set --data-dir";
     let launch = Launch::new(decklog_program(), &["--data-dir=volume/data"]);
     let mut launch = Server::launch(launch).await.stop().await;
     launch.more_flags = vec!["--data-dir=volume".to_owned()];
     let status = launch.spawn().ended().await;
     assert_eq!(status.and_then(|status| status.code()), Some(1), "{}", launch.log());
-    assert!(launch.log().contains("volume/data does; set --data-dir"), "{}", launch.log());
+    assert!(launch.log().contains(REFUSAL), "{}", launch.log());
     assert_eq!(list_names(&launch.folder.path().join("volume")), ["data"]);
+
+    launch.more_flags.push("--initial-cluster-state=auto".to_owned());
+    let mut waiting = Server::spawn(launch);
+    assert!(waiting.wait_for_log(REFUSAL).await, "{}", waiting.launch.log());
 }
