@@ -25,6 +25,13 @@ pub(super) enum Error {
         describe_point(end)
     )]
     Old { timeline: u64, end: RestorePoint, age: String },
+    #[error(
+        "timeline {timeline} is intact, but old: it ends {age} ago, with {}. Timeline {later} has run beside it, and \
+         may be from a drill or a clone. See the log of your members or backup follower; if they write timeline \
+         {later}, pass --timeline {later} --max-age 1h",
+        describe_point(end)
+    )]
+    OldBeside { timeline: u64, end: RestorePoint, age: String, later: u64 },
 }
 
 pub(super) enum BackupFinding<'a> {

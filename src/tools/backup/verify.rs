@@ -25,6 +25,8 @@ const GRACE_SECONDS: i64 = 10;
 const ATTEMPTS: usize = 4;
 /// Even an idle cluster extends its backup every minute, so a backup that is older than this has stopped.
 const DEFAULT_MAX_AGE: Duration = Duration::from_secs(3600);
+/// A timeline that has continued for this many microseconds after a later one began was not replaced by that one.
+const MAX_OVERLAP: i64 = 3600 * 1_000_000;
 
 #[derive(Args)]
 pub(super) struct Flags {
@@ -44,6 +46,8 @@ struct Outcome {
 
 /// The newest state of a timeline that was restored successfully.
 struct RestoredState {
+    /// The time of the timeline's oldest restore point.
+    start_time: i64,
     /// The restore point, with the last time at which the cluster is known to have had this state.
     end: RestorePoint,
     keys: usize,
@@ -71,15 +75,27 @@ pub(super) fn run(backup: &OpenBackup, flags: &Flags) -> Result<(), Error> {
     }
     let mut verdict = printer.verdict(outcomes.iter().map(|outcome| outcome.faults).sum());
     let mut report = json!({ "age_seconds": null, "revision": null, "keys": null });
-    // Earlier timelines have ended on purpose, so only the one that was extended last must be recent.
-    let restored = outcomes.iter().filter_map(|outcome| Some((outcome.timeline, outcome.restored.as_ref()?)));
-    if let Some((timeline, &RestoredState { end, keys })) = restored.max_by_key(|(_, state)| state.end.time) {
+    // Earlier timelines have normally ended on purpose, so the one that was extended last must be recent. But if it has
+    // run beside an earlier one, it may be a drill's, and must not hide that the original backup has stopped.
+    let mut restored =
+        outcomes.iter().filter_map(|outcome| Some((outcome.timeline, outcome.restored.as_ref()?)));
+    if let Some((latest, &RestoredState { start_time, .. })) =
+        restored.clone().max_by_key(|(_, state)| state.end.time)
+        && let Some((timeline, &RestoredState { end, keys, .. })) = restored.find(|(number, state)| {
+            *number == latest || state.end.time > start_time.saturating_add(MAX_OVERLAP)
+        })
+    {
         let age = Duration::from_micros(backup.now.saturating_sub(end.time).max(0).cast_unsigned());
         report = json!({ "age_seconds": age.as_secs(), "revision": end.revision, "keys": keys });
         let max_age = flags.max_age.or(backup.selected_timeline.is_none().then_some(DEFAULT_MAX_AGE));
         if verdict.is_ok() && max_age.is_some_and(|max_age| age > max_age) {
             let age = format_interval(end.time, backup.now);
-            verdict = Err(findings::Error::Old { timeline, end, age }.into());
+            let error = if timeline == latest {
+                findings::Error::Old { timeline, end, age }
+            } else {
+                findings::Error::OldBeside { timeline, end, age, later: latest }
+            };
+            verdict = Err(error.into());
         }
     }
     if verdict.is_ok() && !output.is_json() {
@@ -245,7 +261,8 @@ impl<'a> TimelineCheck<'a> {
             // The empty segments of an idle cluster extend the timeline without a new restore point.
             let ends = self.timeline.spans.iter().map(|span| span.end);
             let end = ends.rev().find(|end| end.is_same_entry(&replay.point)).unwrap_or(replay.point);
-            self.restored = Some(RestoredState { end, keys: replay.keys() });
+            let start_time = self.timeline.spans.first().map_or(end, Span::start).time;
+            self.restored = Some(RestoredState { start_time, end, keys: replay.keys() });
             (self.emit)(Passed.with(&format!(
                 "restored {description}; keys: {}, hash {}",
                 replay.keys(),

@@ -186,6 +186,27 @@ async fn verify_fails_for_a_backup_that_has_stopped() {
     verify(&[]).await.fails_with(&old);
 }
 
+/// The drill's clock dates its start a day before the end of production's timeline.
+#[tokio::test]
+async fn a_running_drill_does_not_hide_that_the_backup_has_stopped() {
+    let backup = Backup::in_dir();
+    let Some(_production) = write_three_days_ago(&backup).await else { return };
+    let mut launch = backup.launch(&[]);
+    backup.restore_member(&launch, &[]).await.succeeds_with(&["Restored "]);
+    let Some(clock) = Clock::install(&mut launch) else { return };
+    clock.set_offset(-96 * HOUR);
+    let mut drill = Server::launch(launch).await;
+    assert!(drill.wait_for_log("wrote a full backup").await);
+    let launch = drill.stop().await;
+    clock.set_offset(0);
+    let drill = Server::launch(launch).await;
+    backup.wait_until_saved(2, put(&drill, "key", "drill").await).await;
+    drill.stop().await;
+    backup.verify().await.fails_with(&["timeline 1 is intact, but old", "pass --timeline 2 --max-age 1h"]);
+    let advised = backup.run(&["backup", "verify", "URL", "--timeline=2", "--max-age=1h"]).await;
+    advised.succeeds_with(&["The backup is intact."]);
+}
+
 /// Production's backup has stopped, and a drill writes to its target. That looks exactly like a recovery on other hosts.
 #[tokio::test]
 async fn a_drill_after_a_stopped_backup_is_restored_only_on_request() {
