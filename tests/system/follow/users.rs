@@ -77,7 +77,8 @@ async fn enabled_authentication_is_saved_from_etcd_3_5_without_its_version_page(
 async fn user_lists_are_compared_if_a_member_may_be_too_old() {
     let Some(etcd) = peer_or_skip("a follower of an old etcd", "etcd-oldest") else { return };
     let (source, backup) = (Server::start(&etcd, &[]).await, empty_target());
-    ctl(&source, "user add first:secret").await;
+    ctl(&source, "user add root:secret").await;
+    ctl(&source, "user grant-role root root").await;
     // This etcd starts the downgrade, but never answers that request.
     let endpoint = format!("--endpoints={}", source.launch.client_url());
     until("the downgrade has started", async || {
@@ -95,4 +96,11 @@ async fn user_lists_are_compared_if_a_member_may_be_too_old() {
     follower.stop().await;
     assert_eq!((calls(&source, "AuthStatus").await, calls(&source, "Snapshot").await), (0.0, 2.0));
     assert_eq!(backup.restored_state(&[]).await, state_of(&source).await);
+
+    // Enabling authentication changes neither list.
+    let follower = Follower::start(&backup, &proxy.url(), &["--user=root:secret"]).await;
+    ctl(&source, "auth enable").await;
+    follower.wait_for_full_backups(1).await;
+    follower.stop().await;
+    assert_eq!(calls(&source, "AuthStatus").await, 0.0);
 }

@@ -181,6 +181,15 @@ impl Connection {
         }
     }
 
+    /// Checks whether authentication is enabled, without AuthStatus. Only then is a login without a name denied.
+    pub async fn has_authentication(&self) -> Result<bool, SourceError> {
+        let attempt = async { login::log_in(&self.channel, "", "").await.map_err(SourceError::from) };
+        match within(self.timeout, attempt).await {
+            Err(SourceError::Denied(_)) => Ok(true),
+            answer => answer.map(|token| token.is_some()),
+        }
+    }
+
     /// Makes a read-only call. Until the timeout, it retries after a leader election and renews an expired token.
     pub async fn call<C: UnaryCall>(&self, request: C) -> Result<C::Response, SourceError> {
         let message = Bytes::from(request.encode_to_vec());

@@ -14,6 +14,7 @@ use tokio::time::sleep;
 
 use crate::backup::{Segment, SnapshotOutline};
 use crate::cluster::backup_writer::{BackupMonitor, TICK};
+use crate::state::auth::ROOT;
 use crate::tools::backup::follow::connection::Connection;
 use crate::tools::backup::follow::error::SourceError;
 use crate::tools::backup::follow::feed::Feed;
@@ -123,7 +124,12 @@ impl Comparison {
         } else {
             let user_names = connection.call(AuthUserListRequest {}).await?.users;
             let role_names = connection.call(AuthRoleListRequest {}).await?.roles;
-            are_equal(user_names, users.users().map(|user| &user.name))
+            // Enabling authentication needs the user root. Other clusters are not asked, because the call fails on an
+            // open cluster, and etcd's alerts count that.
+            let may_be_enabled = !users.is_enabled() && users.user(ROOT).is_some();
+            let was_enabled = may_be_enabled && connection.has_authentication().await?;
+            !was_enabled
+                && are_equal(user_names, users.users().map(|user| &user.name))
                 && are_equal(role_names, users.roles().map(|role| &role.name))
         };
         if !is_same && !self.has_old_users.swap(true, Ordering::Relaxed) {
