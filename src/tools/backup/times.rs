@@ -67,7 +67,12 @@ fn local_zone() -> Result<TimeZone, String> {
     const REMEDY: &str =
         "set TZ to a name such as Europe/Berlin, or add UTC or an offset such as +01:00 to the time";
     TimeZone::try_system().or_else(|_unknown| match std::env::var_os("TZ") {
-        Some(name) => Err(format!("the time zone TZ={} is unknown; {REMEDY}", name.display())),
+        // Many systems have a copy of every zone below `posix/`, which jiff skips.
+        Some(name) => {
+            let copied = name.to_str().and_then(|name| name.trim_start_matches(':').strip_prefix("posix/"));
+            let zone = copied.and_then(|name| TimeZone::get(name).ok());
+            zone.ok_or_else(|| format!("the time zone TZ={} is unknown; {REMEDY}", name.display()))
+        }
         None if Path::new(SYSTEM_ZONE).is_symlink() || Path::new(SYSTEM_ZONE).exists() => {
             Err(format!("{SYSTEM_ZONE} is not a readable time zone; {REMEDY}"))
         }

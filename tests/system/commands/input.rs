@@ -94,6 +94,9 @@ async fn a_named_time_zone_applies_or_the_time_is_refused() {
         backup.variables = vec![("TZ".into(), zone.into())];
         backup.restore(&local).await.fails_with(&["Wanted: 2020-01-05 21:06:53.000000 +01:00"]);
     }
+    // This name applies to the input, but times are printed in UTC.
+    backup.variables = vec![("TZ".into(), "posix/Europe/Berlin".into())];
+    backup.restore(&local).await.fails_with(&["Wanted: 2020-01-05 20:06:53.000000 +00:00"]);
     backup.variables = vec![("TZ".into(), "Europe/Berlim".into())];
     let refusal = ["TZ=Europe/Berlim is unknown"];
     backup.restore(&local).await.fails_with(&refusal);
