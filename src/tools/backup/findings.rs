@@ -26,8 +26,8 @@ pub(super) enum Error {
     )]
     Old { timeline: u64, end: RestorePoint, age: String },
     #[error(
-        "timeline {timeline} is intact, but old: it ends {age} ago, with {}. Timeline {later} has run beside it, and \
-         may be from a drill or a clone. See the log of your members or backup follower; if they write timeline \
+        "timeline {timeline} is intact, but old: it ends {age} ago, with {}. Timeline {later} is newer, but may \
+         be from a drill or a clone. See the log of your members or backup follower; if they write timeline \
          {later}, pass --timeline {later} --max-age 1h",
         describe_point(end)
     )]

@@ -13,7 +13,9 @@ use super::findings::RemarkKind::{Clock, Fault, Note, Passed};
 use super::findings::{self, BackupFinding, FindingPrinter};
 use super::times::{describe_point, format_interval};
 use super::{Error, OpenBackup, Query, list, print_line, scratch};
-use crate::backup::{self, Archive, Bounds, FullBackup, Replay, RestorePoint, Span, Timeline, state_hash};
+use crate::backup::{
+    self, Archive, Bounds, FullBackup, Replay, RestoreChoice, RestorePoint, Span, Timeline, state_hash,
+};
 use crate::storage::disk::make_directory;
 use crate::tools::temporary::TemporaryDir;
 use crate::tools::terminal;
@@ -25,8 +27,6 @@ const GRACE_SECONDS: i64 = 10;
 const ATTEMPTS: usize = 4;
 /// Even an idle cluster extends its backup every minute, so a backup that is older than this has stopped.
 const DEFAULT_MAX_AGE: Duration = Duration::from_secs(3600);
-/// A timeline that has continued for this many microseconds after a later one began was not replaced by that one.
-const MAX_OVERLAP: i64 = 3600 * 1_000_000;
 
 #[derive(Args)]
 pub(super) struct Flags {
@@ -46,8 +46,6 @@ struct Outcome {
 
 /// The newest state of a timeline that was restored successfully.
 struct RestoredState {
-    /// The time of the timeline's oldest restore point.
-    start_time: i64,
     /// The restore point, with the last time at which the cluster is known to have had this state.
     end: RestorePoint,
     keys: usize,
@@ -75,16 +73,16 @@ pub(super) fn run(backup: &OpenBackup, flags: &Flags) -> Result<(), Error> {
     }
     let mut verdict = printer.verdict(outcomes.iter().map(|outcome| outcome.faults).sum());
     let mut report = json!({ "age_seconds": null, "revision": null, "keys": null });
-    // Earlier timelines have normally ended on purpose, so the one that was extended last must be recent. But if it has
-    // run beside an earlier one, it may be a drill's, and must not hide that the original backup has stopped.
-    let mut restored =
-        outcomes.iter().filter_map(|outcome| Some((outcome.timeline, outcome.restored.as_ref()?)));
-    if let Some((latest, &RestoredState { start_time, .. })) =
-        restored.clone().max_by_key(|(_, state)| state.end.time)
-        && let Some((timeline, &RestoredState { end, keys, .. })) = restored.find(|(number, state)| {
-            *number == latest || state.end.time > start_time.saturating_add(MAX_OVERLAP)
-        })
-    {
+    // Earlier timelines have normally ended on purpose, so only the one that was extended last must be recent. But if a
+    // restore would ask for a timeline, that one may be a drill's, and must not hide that the original has stopped.
+    let is_in_doubt =
+        matches!(backup.summary.choose(backup.initial_cluster_hash, None), RestoreChoice::Doubt { .. });
+    let mut restored: Vec<_> =
+        outcomes.iter().filter_map(|outcome| Some((outcome.timeline, outcome.restored.as_ref()?))).collect();
+    restored.sort_by_key(|(_, state)| state.end.time);
+    if let Some((&earliest, &last)) = restored.first().zip(restored.last()) {
+        let ((timeline, &RestoredState { end, keys }), (latest, _)) =
+            (if is_in_doubt { earliest } else { last }, last);
         let age = Duration::from_micros(backup.now.saturating_sub(end.time).max(0).cast_unsigned());
         report = json!({ "age_seconds": age.as_secs(), "revision": end.revision, "keys": keys });
         let max_age = flags.max_age.or(backup.selected_timeline.is_none().then_some(DEFAULT_MAX_AGE));
@@ -261,8 +259,7 @@ impl<'a> TimelineCheck<'a> {
             // The empty segments of an idle cluster extend the timeline without a new restore point.
             let ends = self.timeline.spans.iter().map(|span| span.end);
             let end = ends.rev().find(|end| end.is_same_entry(&replay.point)).unwrap_or(replay.point);
-            let start_time = self.timeline.spans.first().map_or(end, Span::start).time;
-            self.restored = Some(RestoredState { start_time, end, keys: replay.keys() });
+            self.restored = Some(RestoredState { end, keys: replay.keys() });
             (self.emit)(Passed.with(&format!(
                 "restored {description}; keys: {}, hash {}",
                 replay.keys(),

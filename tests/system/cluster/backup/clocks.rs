@@ -161,7 +161,7 @@ async fn recover_on_another_host(backup: &Backup) -> Server {
 #[tokio::test]
 async fn verify_fails_for_a_backup_that_has_stopped() {
     let backup = Backup::in_dir();
-    let Some(_stopped) = write_three_days_ago(&backup).await else { return };
+    let Some((stopped, _)) = write_three_days_ago(&backup).await else { return };
     let verify = async |flags: &[&str]| backup.run(&[&["backup", "verify", "URL"], flags].concat()).await;
     let old = ["intact, but old: it ends 3days ", "with revision 3 at ", "--timeline 1"];
     assert!(!verify(&[]).await.fails_with(&old).text.contains("The backup is intact."));
@@ -179,29 +179,23 @@ async fn verify_fails_for_a_backup_that_has_stopped() {
         (Some(72), Some(1))
     );
 
-    // Only the newest timeline must be recent, so losing it makes the backup old again.
-    recover_on_another_host(&backup).await.stop().await;
+    // After a recovery of the same member, only the newest timeline must be recent, so losing it makes the backup old.
+    fs::remove_dir_all(stopped.data_dir()).expect("the data exists");
+    backup.restore_member(&stopped, &[]).await.succeeds_with(&["Restored "]);
+    let mut recovered = Server::launch(stopped).await;
+    backup.wait_until_saved(2, put(&recovered, "key", "new").await).await;
+    assert!(recovered.wait_for_log("wrote a full backup").await);
+    recovered.stop().await;
     verify(&[]).await.succeeds_with(&["The backup is intact."]);
     fs::remove_dir_all(backup.path("timeline-2")).expect("the timeline exists");
     verify(&[]).await.fails_with(&old);
 }
 
-/// The drill's clock dates its start a day before the end of production's timeline.
 #[tokio::test]
 async fn a_running_drill_does_not_hide_that_the_backup_has_stopped() {
     let backup = Backup::in_dir();
     let Some(_production) = write_three_days_ago(&backup).await else { return };
-    let mut launch = backup.launch(&[]);
-    backup.restore_member(&launch, &[]).await.succeeds_with(&["Restored "]);
-    let Some(clock) = Clock::install(&mut launch) else { return };
-    clock.set_offset(-96 * HOUR);
-    let mut drill = Server::launch(launch).await;
-    assert!(drill.wait_for_log("wrote a full backup").await);
-    let launch = drill.stop().await;
-    clock.set_offset(0);
-    let drill = Server::launch(launch).await;
-    backup.wait_until_saved(2, put(&drill, "key", "drill").await).await;
-    drill.stop().await;
+    recover_on_another_host(&backup).await.stop().await;
     backup.verify().await.fails_with(&["timeline 1 is intact, but old", "pass --timeline 2 --max-age 1h"]);
     let advised = backup.run(&["backup", "verify", "URL", "--timeline=2", "--max-age=1h"]).await;
     advised.succeeds_with(&["The backup is intact."]);
