@@ -29,7 +29,9 @@ pub(crate) use inputs::{
     SetAsideDir, StartFlags,
 };
 pub(crate) use persisted::{Damage, DamagedPart, LastWrite, PersistedState};
-pub(crate) use poll::{REPORT_PATH, force_refusal, poll_peers, request_change, serving_voter};
+pub(crate) use poll::{
+    REPORT_PATH, force_refusal, poll_peers, request_change, return_refusal, serving_voter,
+};
 pub(crate) use report::{BootstrapPlan, ClusterView, ListedMember, MemberReport, PeerResponse};
 pub(crate) use reporter::{Reporter, stored_view};
 pub(crate) use status::{StartStatus, WaitLog, unix_millis};

@@ -177,7 +177,7 @@ impl Startup {
                 NextStep::RepairStore { cause, needed_bytes: space } => {
                     self.repair_store(&cause, space).await?
                 }
-                NextStep::Serve => return Ok(Opening::Existing),
+                NextStep::Serve => return self.check_return(&directory).await.map(|()| Opening::Existing),
                 NextStep::Refuse(why) => {
                     return Err(Error::Stage { stage: "startup", reason: why.to_string() });
                 }

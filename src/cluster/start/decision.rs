@@ -121,6 +121,8 @@ pub(crate) enum PollTimeout {
     /// For a member with a leader: use a short timeout, but do not stop at the first response that shows a leader. A
     /// conflicting cluster must be detected even if it responds more slowly than this member's peers.
     Serving,
+    /// For a restart without auto mode. Starting members do not respond then, so every joint restart waits this long.
+    Brief,
     /// Wait for the full timeout, because a missing response affects the decision.
     Full,
 }

@@ -28,6 +28,7 @@ pub(crate) const REPORT_PATH: &str = "/decklog/report";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long unresponsive members delay an ordinary restart.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(2);
+const BRIEF_TIMEOUT: Duration = Duration::from_millis(500);
 const SERVING_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a restart waits for non-members once all members have responded. The running member polls them again later.
 const NON_MEMBER_GRACE: Duration = Duration::from_millis(100);
@@ -74,6 +75,7 @@ pub(crate) async fn poll_peers(request: &PollRequest, service: Option<&Url>, tls
     let (time, mut awaited) = match poll_timeout {
         PollTimeout::Restart(members) => (RESTART_TIMEOUT, Some(members & urls)),
         PollTimeout::Serving => (SERVING_TIMEOUT, None),
+        PollTimeout::Brief => (BRIEF_TIMEOUT, None),
         PollTimeout::Full => (RESPONSE_TIMEOUT, None),
     };
     let mut deadline = Instant::now() + time;
@@ -97,22 +99,20 @@ pub(crate) async fn poll_peers(request: &PollRequest, service: Option<&Url>, tls
 /// Returns the URL of another voter in `local` that may have a leader. If the responding voters are a majority, returns
 /// one of them even during an election.
 pub(crate) async fn serving_voter(local: &ClusterView, tls: &Tls) -> Option<String> {
-    quorum_witness(local, poll_others(local, local.voters(), tls).await)
+    quorum_witness(local, poll_others(local, local.voters(), PollTimeout::Full, tls).await)
 }
 
 /// Returns why the member in `local` must not act on `--force-new-cluster`. The caller must already report `may_force`
 /// to its peers: of two members that force at the same time, at least one then sees the other. Learners are polled
 /// too, because they can be forced.
 pub(crate) async fn force_refusal(local: &ClusterView, tls: &Tls) -> Option<Wait> {
-    let responses = poll_others(local, local.members.iter(), tls).await;
+    let responses = poll_others(local, local.members.iter(), PollTimeout::Full, tls).await;
     let is_forced = |report: &MemberReport| {
         // A wrong peer URL can lead back to this process.
         let peer =
             report.data_view().filter(|it| it.cluster == local.cluster && it.member_id != local.member_id);
         // A forced member reports its recovery as soon as it stops reporting `may_force`, and before it has a leader.
-        peer.is_some_and(|view| {
-            report.may_force || view.recoveries().iter().any(|it| it.dropped.contains(&local.member_id))
-        })
+        peer.is_some_and(|view| report.may_force || was_forced_without(view, local))
     };
     match responses.iter().find(|response| response.report.as_ref().is_ok_and(is_forced)) {
         Some(forced) => Some(Wait::ForceBesideForced(forced.url.clone())),
@@ -120,14 +120,34 @@ pub(crate) async fn force_refusal(local: &ClusterView, tls: &Tls) -> Option<Wait
     }
 }
 
+/// Returns why the member in `local` must not restart: one of its peers was forced to continue without it. Members that
+/// return after a quorum loss would otherwise form their old majority beside that peer. If an old peer is running, that
+/// majority may be the one that clients use, so the member starts.
+pub(crate) async fn return_refusal(local: &ClusterView, tls: &Tls) -> Option<Wait> {
+    let responses = poll_others(local, local.members.iter(), PollTimeout::Brief, tls).await;
+    let running = || {
+        let views = responses.iter().filter_map(|response| Some((response, response.running_view()?)));
+        views.filter(|(_, view)| view.cluster == local.cluster)
+    };
+    let (forced, _) = running().find(|(_, view)| was_forced_without(view, local))?;
+    running()
+        .all(|(_, view)| view.has_dropped(local.member_id))
+        .then(|| Wait::DroppedByForce(forced.url.clone()))
+}
+
+fn was_forced_without(peer: &ClusterView, local: &ClusterView) -> bool {
+    peer.recoveries().iter().any(|recovery| recovery.dropped.contains(&local.member_id))
+}
+
 async fn poll_others(
     local: &ClusterView,
     members: impl Iterator<Item = &ListedMember>,
+    timeout: PollTimeout,
     tls: &Tls,
 ) -> Vec<PeerResponse> {
     let others = members.filter(|member| member.id != local.member_id);
     let urls = others.flat_map(|member| member.urls.clone()).collect();
-    let request = PollRequest { urls, polls_service: false, timeout: PollTimeout::Full, callback_url: None };
+    let request = PollRequest { urls, polls_service: false, timeout, callback_url: None };
     poll_peers(&request, None, tls).await
 }
 

@@ -120,6 +120,12 @@ pub(crate) enum Wait {
     )]
     ForceStillRefused,
     #[error(
+        "the member at {0} was started with --force-new-cluster, and continues without this one. The old members \
+        would form a second cluster. Wipe this member and let it rejoin (docs/quorum-loss.md#without-auto). To keep \
+        the old members' data instead, stop that member first"
+    )]
+    DroppedByForce(String),
+    #[error(
         "--force-new-cluster is ignored, because it is left over from an earlier start, and other members have run \
         since. Remove the flag. Only if they are permanently lost, make sure that they stay down, and {FORCE_AGAIN}"
     )]

@@ -7,8 +7,8 @@ use super::{MIN_PAUSE, Opening, Startup};
 use crate::base::ids::{ClusterId, MemberId, Revision};
 use crate::cluster::peers::AskError;
 use crate::cluster::start::{
-    self, BootstrapPlan, ClusterView, ForcedRecovery, JoinRequest, ListedMember, MemberReport, stored_view,
-    unix_millis,
+    self, BootstrapPlan, ClusterView, Directory, ForcedRecovery, JoinRequest, ListedMember, MemberReport,
+    stored_view, unix_millis,
 };
 use crate::config::InitialMember;
 use crate::server::Error;
@@ -124,6 +124,19 @@ impl Startup {
         let record = &mut self.decider.persisted.member;
         (record.peers_before_force, record.damage) = (Some(stored.peers_that_ran()), None);
         self.save_state().await
+    }
+
+    /// Refuses to restart a member that a forced recovery has dropped. With fewer than three voters, the dropped members
+    /// cannot form a majority, so their restart is not delayed.
+    pub(super) async fn check_return(&self, directory: &Directory) -> Result<(), Error> {
+        match directory {
+            Directory::Member(local) if local.view.voters().count() >= 3 => {
+                start::return_refusal(&local.view, &self.tls)
+                    .await
+                    .map_or(Ok(()), |refusal| Err(Error::startup_refused(refusal.to_string())))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Records that `--force-new-cluster` is set but has not acted, because the member is new. A configuration that all

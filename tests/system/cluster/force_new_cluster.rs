@@ -20,6 +20,7 @@ use crate::support::until::{until, wait_for};
 const FORCE_NEW_CLUSTER: &str = "--force-new-cluster";
 const BESIDE_FORCED: &str = "is being forced too, or has been";
 const STILL_REFUSED: &str = "--force-new-cluster is refused, because an earlier start";
+const DROPPED: &str = "was started with --force-new-cluster, and continues without this one";
 const IGNORED: &str = "--force-new-cluster is ignored";
 /// With this flag, the store is written only at a clean shutdown. Until then, it still lists the members that
 /// `--force-new-cluster` has removed.
@@ -59,15 +60,30 @@ async fn one_of_three_voters_continues_alone() {
     cluster.launch(0).await;
     assert_eq!(list_members(&cluster, 0).await, remaining);
     let log = cluster.start_until_failure(1).await;
-    assert!(
-        log.contains("has been permanently removed from the cluster"),
-        "the start did not report the removal: {log}"
-    );
+    assert!(log.contains(DROPPED), "the start did not report the removal: {log}");
     let (member, url) = cluster.prepare_member().await;
     add_member(&cluster, 0, &url, false).await.expect("the member is added");
     cluster.launch(member).await;
     cluster.check_members(&[0, member], &acknowledged).await;
     check_write_and_read(&cluster, member, 0).await;
+}
+
+/// The hosts that were thought lost boot again, while clients write to the forced member.
+#[tokio::test]
+async fn dropped_members_do_not_form_a_second_cluster() {
+    let mut cluster = Cluster::start(3).await;
+    (0..3).for_each(|member| cluster.kill(member));
+    cluster.add_flags(0, &[FORCE_NEW_CLUSTER]);
+    cluster.launch(0).await;
+    for member in [1, 2] {
+        let log = cluster.start_until_failure(member).await;
+        assert!(log.contains(DROPPED), "{log}");
+    }
+    check_write_and_read(&cluster, 0, 0).await;
+    // The refusal changed nothing, so the operator can still choose the old members.
+    cluster.stop(0).await;
+    cluster.launch_members(&[1, 2]).await;
+    check_write_and_read(&cluster, 1, 2).await;
 }
 
 /// Regression test: the member with `--force-new-cluster` notified its peers that they were removed, and they exited.
