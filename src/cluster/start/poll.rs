@@ -124,15 +124,15 @@ pub(crate) async fn force_refusal(local: &ClusterView, tls: &Tls) -> Option<Wait
 /// return after a quorum loss would otherwise form their old majority beside that peer. If an old peer is running, that
 /// majority may be the one that clients use, so the member starts.
 pub(crate) async fn return_refusal(local: &ClusterView, tls: &Tls) -> Option<Wait> {
+    let is_forced = |view: &ClusterView| view.cluster == local.cluster && was_forced_without(view, local);
     let responses = poll_others(local, local.members.iter(), PollTimeout::Brief, tls).await;
-    let running = || {
-        let views = responses.iter().filter_map(|response| Some((response, response.running_view()?)));
-        views.filter(|(_, view)| view.cluster == local.cluster)
-    };
-    let (forced, _) = running().find(|(_, view)| was_forced_without(view, local))?;
-    running()
-        .all(|(_, view)| view.has_dropped(local.member_id))
-        .then(|| Wait::DroppedByForce(forced.url.clone()))
+    let forced = responses.into_iter().find(|response| response.running_view().is_some_and(is_forced))?;
+    // A peer that needs this member for its quorum responds only after it has failed to confirm its leader, which takes
+    // longer than the brief poll.
+    let responses = poll_others(local, local.members.iter(), PollTimeout::Serving, tls).await;
+    let is_old = |view: &ClusterView| view.cluster == local.cluster && !view.has_dropped(local.member_id);
+    let has_old_peer = responses.iter().filter_map(PeerResponse::running_view).any(is_old);
+    (!has_old_peer).then_some(Wait::DroppedByForce(forced.url))
 }
 
 fn was_forced_without(peer: &ClusterView, local: &ClusterView) -> bool {

@@ -101,9 +101,12 @@ async fn a_majority_survives_forced_recovery_of_one_member() {
         cluster.wait_for_log(member, "has removed this one, but the majority has not").await;
         assert!(!cluster.log(member).contains("permanently removed"), "{}", cluster.log(member));
     }
-    cluster.stop(2).await;
-    cluster.launch(2).await;
-    check_write_and_read(&cluster, 1, 2).await;
+    // Right after a stop, the other old member still knows a leader, and is slow to respond while it tries to confirm it.
+    for member in [1, 2] {
+        cluster.stop(member).await;
+        cluster.launch(member).await;
+        check_write_and_read(&cluster, 1, 2).await;
+    }
     // Recover member 0 as its peers' log output advises: wipe it and let it rejoin.
     cluster.kill(0);
     cluster.delete_data(0);
