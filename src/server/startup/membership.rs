@@ -126,17 +126,11 @@ impl Startup {
         self.save_state().await
     }
 
-    /// Refuses to restart a member that a forced recovery has dropped. With fewer than three voters, the dropped members
-    /// cannot form a majority, so their restart is not delayed.
+    /// Refuses to restart a member that a forced recovery has dropped.
     pub(super) async fn check_return(&self, directory: &Directory) -> Result<(), Error> {
-        match directory {
-            Directory::Member(local) if local.view.voters().count() >= 3 => {
-                start::return_refusal(&local.view, &self.tls)
-                    .await
-                    .map_or(Ok(()), |refusal| Err(Error::startup_refused(refusal.to_string())))
-            }
-            _ => Ok(()),
-        }
+        let Directory::Member(local) = directory else { return Ok(()) };
+        let refusal = start::return_refusal(&local.view, &self.tls).await;
+        refusal.map_or(Ok(()), |refusal| Err(Error::startup_refused(refusal.to_string())))
     }
 
     /// Records that `--force-new-cluster` is set but has not acted, because the member is new. A configuration that all

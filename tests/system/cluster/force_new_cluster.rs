@@ -282,6 +282,9 @@ async fn a_learner_continues_alone() {
     );
     cluster.check_members(&[member], &acknowledged).await;
     put_several(&cluster, member, "alone", &mut acknowledged).await;
+    // The old voter is a majority by itself, so it would serve beside the learner.
+    let log = cluster.start_until_failure(0).await;
+    assert!(log.contains(DROPPED), "{log}");
 }
 
 /// The cluster has one running voter, and a second voter that was added but never started. `--force-new-cluster` must
