@@ -177,7 +177,10 @@ impl Startup {
                 NextStep::RepairStore { cause, needed_bytes: space } => {
                     self.repair_store(&cause, space).await?
                 }
-                NextStep::Serve => return self.check_return(&directory).await.map(|()| Opening::Existing),
+                NextStep::Serve => {
+                    self.wait_if_dropped(&directory).await;
+                    return Ok(Opening::Existing);
+                }
                 NextStep::Refuse(why) => {
                     return Err(Error::Stage { stage: "startup", reason: why.to_string() });
                 }

@@ -121,8 +121,8 @@ pub(crate) enum Wait {
     ForceStillRefused,
     #[error(
         "the member at {0} was started with --force-new-cluster, and continues without this one. The old members \
-        would form a second cluster. Wipe this member and let it rejoin (docs/quorum-loss.md#without-auto). To keep \
-        the old members' data instead, stop that member first"
+        would form a second cluster. Stop and wipe this member, and let it rejoin (docs/quorum-loss.md#without-auto). \
+        To keep the old members' data instead, stop that member, and then restart this one"
     )]
     DroppedByForce(String),
     #[error(

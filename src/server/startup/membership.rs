@@ -126,11 +126,15 @@ impl Startup {
         self.save_state().await
     }
 
-    /// Refuses to restart a member that a forced recovery has dropped.
-    pub(super) async fn check_return(&self, directory: &Directory) -> Result<(), Error> {
-        let Directory::Member(local) = directory else { return Ok(()) };
-        let refusal = start::return_refusal(&local.view, &self.tls).await;
-        refusal.map_or(Ok(()), |refusal| Err(Error::startup_refused(refusal.to_string())))
+    /// Never returns for a member that a forced recovery has dropped. If it exited instead, its supervisor would keep
+    /// restarting it, and it would serve as soon as the forced member restarts and fails to respond.
+    pub(super) async fn wait_if_dropped(&mut self, directory: &Directory) {
+        let Directory::Member(local) = directory else { return };
+        let Some(refusal) = start::return_refusal(&local.view, &self.tls).await else { return };
+        let reason = refusal.to_string();
+        loop {
+            self.wait(&reason).await;
+        }
     }
 
     /// Records that `--force-new-cluster` is set but has not acted, because the member is new. A configuration that all

@@ -59,8 +59,7 @@ async fn one_of_three_voters_continues_alone() {
     cluster.stop(0).await;
     cluster.launch(0).await;
     assert_eq!(list_members(&cluster, 0).await, remaining);
-    let log = cluster.start_until_failure(1).await;
-    assert!(log.contains(DROPPED), "the start did not report the removal: {log}");
+    cluster.start_and_kill(1, &[DROPPED], Duration::ZERO).await;
     let (member, url) = cluster.prepare_member().await;
     add_member(&cluster, 0, &url, false).await.expect("the member is added");
     cluster.launch(member).await;
@@ -75,12 +74,20 @@ async fn dropped_members_do_not_form_a_second_cluster() {
     (0..3).for_each(|member| cluster.kill(member));
     cluster.add_flags(0, &[FORCE_NEW_CLUSTER]);
     cluster.launch(0).await;
+    let processes = [1, 2].map(|member| cluster.spawn(member));
     for member in [1, 2] {
-        let log = cluster.start_until_failure(member).await;
-        assert!(log.contains(DROPPED), "{log}");
+        cluster.wait_for_log(member, DROPPED).await;
     }
+    // They must neither exit, because a supervisor would start them again, nor serve once the forced member is away.
+    cluster.stop(0).await;
+    cluster.launch(0).await;
     check_write_and_read(&cluster, 0, 0).await;
-    // The refusal changed nothing, so the operator can still choose the old members.
+    for member in [1, 2] {
+        let response = http_client::get(cluster.launch_of_stopped(member).client_port, "/readyz");
+        assert!(response.status == 503 && response.body.contains(DROPPED), "{}", response.body);
+    }
+    // Their data is unchanged, so the operator can still choose the old members.
+    drop(processes);
     cluster.stop(0).await;
     cluster.launch_members(&[1, 2]).await;
     check_write_and_read(&cluster, 1, 2).await;
@@ -283,8 +290,7 @@ async fn a_learner_continues_alone() {
     cluster.check_members(&[member], &acknowledged).await;
     put_several(&cluster, member, "alone", &mut acknowledged).await;
     // The old voter is a majority by itself, so it would serve beside the learner.
-    let log = cluster.start_until_failure(0).await;
-    assert!(log.contains(DROPPED), "{log}");
+    cluster.start_and_kill(0, &[DROPPED], Duration::ZERO).await;
 }
 
 /// The cluster has one running voter, and a second voter that was added but never started. `--force-new-cluster` must
