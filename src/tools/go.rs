@@ -4,6 +4,8 @@ use std::fmt::Write;
 use std::num::{IntErrorKind, ParseIntError};
 use std::time::Duration;
 
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
+
 /// The bytes that Go escapes as a backslash and one character, each with that character.
 const ESCAPES: [(u8, u8); 9] = [
     (7, b'a'),
@@ -37,11 +39,13 @@ pub(crate) fn quote(bytes: impl AsRef<[u8]>) -> String {
     text + "\""
 }
 
+/// Matches Go's `unicode.IsPrint`: letters, marks, numbers, punctuation, symbols and the ASCII space.
 fn is_printable(character: char) -> bool {
-    // Rust's `escape_debug` escapes the same characters as Go, plus a combining mark at the start of a string. The
-    // leading space avoids that case.
     matches!(character, ' '..='~')
-        || (!character.is_ascii() && format!(" {character}").escape_debug().count() == 2)
+        || !matches!(
+            character.general_category_group(),
+            GeneralCategoryGroup::Separator | GeneralCategoryGroup::Other
+        )
 }
 
 /// Parses the Go string literal, in double quotes or backticks, at the start of `text`. Returns its bytes and the
