@@ -130,7 +130,13 @@ impl Startup {
             Opening::Opened(opened, _) => *opened,
             Opening::Existing => match restored {
                 Some(store) => (OpenedLog::open(config, None)?, store),
-                None => open::open(config, None, &self.tls).await?,
+                None => {
+                    let (wal, store) = open::open(config, None, &self.tls).await?;
+                    if !self.status.is_auto() {
+                        self.wait_if_dropped(&directory::inspected_view(&wal, &store)?).await;
+                    }
+                    (wal, store)
+                }
             },
             Opening::Recover(recovery) => self.recover(recovery).await?,
             Opening::New(identity) => {
@@ -177,10 +183,7 @@ impl Startup {
                 NextStep::RepairStore { cause, needed_bytes: space } => {
                     self.repair_store(&cause, space).await?
                 }
-                NextStep::Serve => {
-                    self.wait_if_dropped(&directory).await;
-                    return Ok(Opening::Existing);
-                }
+                NextStep::Serve => return Ok(Opening::Existing),
                 NextStep::Refuse(why) => {
                     return Err(Error::Stage { stage: "startup", reason: why.to_string() });
                 }

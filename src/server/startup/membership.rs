@@ -7,8 +7,8 @@ use super::{MIN_PAUSE, Opening, Startup};
 use crate::base::ids::{ClusterId, MemberId, Revision};
 use crate::cluster::peers::AskError;
 use crate::cluster::start::{
-    self, BootstrapPlan, ClusterView, Directory, ForcedRecovery, JoinRequest, ListedMember, MemberReport,
-    stored_view, unix_millis,
+    self, BootstrapPlan, ClusterView, ForcedRecovery, JoinRequest, ListedMember, MemberReport, stored_view,
+    unix_millis,
 };
 use crate::config::InitialMember;
 use crate::server::Error;
@@ -128,9 +128,8 @@ impl Startup {
 
     /// Never returns for a member that a forced recovery has dropped. If it exited instead, its supervisor would keep
     /// restarting it, and it would serve as soon as the forced member restarts and fails to respond.
-    pub(super) async fn wait_if_dropped(&mut self, directory: &Directory) {
-        let Directory::Member(local) = directory else { return };
-        let Some(refusal) = start::return_refusal(&local.view, &self.tls).await else { return };
+    pub(super) async fn wait_if_dropped(&mut self, view: &ClusterView) {
+        let Some(refusal) = start::return_refusal(view, &self.tls).await else { return };
         let reason = refusal.to_string();
         loop {
             self.wait(&reason).await;

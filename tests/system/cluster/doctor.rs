@@ -232,7 +232,9 @@ async fn seven_healthy_members_give_no_finding_and_get_no_raft_entry() {
         .await;
         let text = decklog(&format!("doctor --interval=0 --endpoints={url}")).await.stdout_text();
         assert!(
-            text.starts_with("7 members running ") && text.contains("No compaction has run yet."),
+            text.starts_with("7 members running ")
+                && text.contains("No compaction has run yet.")
+                && text.contains("The members write no continuous backup."),
             "{text}"
         );
     }
