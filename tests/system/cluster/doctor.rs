@@ -234,7 +234,7 @@ async fn seven_healthy_members_give_no_finding_and_get_no_raft_entry() {
         assert!(
             text.starts_with("7 members running ")
                 && text.contains("No compaction has run yet.")
-                && text.contains("The members write no continuous backup."),
+                && text.contains("The members write no continuous backup.") == (binary == decklog_program()),
             "{text}"
         );
     }

@@ -59,7 +59,11 @@ async fn one_of_three_voters_continues_alone() {
     cluster.stop(0).await;
     cluster.launch(0).await;
     assert_eq!(list_members(&cluster, 0).await, remaining);
-    cluster.start_and_kill(1, &[DROPPED], Duration::ZERO).await;
+    // A kill just after the removal loses the record that it was forced. The dropped member then exits like any other
+    // removed one, instead of waiting.
+    cluster
+        .start_and_kill(1, &[DROPPED, "has been permanently removed from the cluster"], Duration::ZERO)
+        .await;
     let (member, url) = cluster.prepare_member().await;
     add_member(&cluster, 0, &url, false).await.expect("the member is added");
     cluster.launch(member).await;
