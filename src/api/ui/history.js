@@ -10,7 +10,8 @@ import { comparable, valueView } from "./value.js";
 const VERSIONS_PER_PAGE = 10;
 const MAX_DELETIONS = 20;
 const COMPACTED = "Older versions were compacted.";
-const NOT_IN_COPY = "This copy has no older versions. If its source is a continuous backup, open an earlier --revision.";
+const NOT_IN_COPY =
+  "This copy has no older versions. If its source is a continuous backup, open an earlier --revision.";
 
 /**
  * @param {Bytes} key @param {KeyValue | undefined} present

@@ -3,7 +3,7 @@
 import os
 from urllib.parse import quote
 
-from members import encoded, until
+from members import DECKLOG, encoded, until
 from selenium.webdriver import ActionChains, Keys
 
 from .browser import PageTest
@@ -184,6 +184,19 @@ class KeysPage(PageTest):
             self.confirm("Save")
             self.see("Version 2", ".facts")
             self.assertEqual(self.member.get(key), value)
+
+    def test_history_of_an_opened_copy_points_to_earlier_revisions(self) -> None:
+        self.member.put("config", "old")
+        self.member.ctl("compaction", str(self.member.put("config", "new")))
+        saved = self.machine.folder / "saved.db"
+        self.member.ctl("snapshot", "save", str(saved))
+        self.machine.start("copy", DECKLOG, "open", saved)
+        link = self.machine.wait_for_line("copy", r"http://\S+#secret=\w+(?=\n)")
+        self.driver.get(link)
+        self.see("Temporary copy of")
+        self.driver.get(f"{link.partition('#')[0]}#/keys?key=config")
+        self.click("History")
+        self.see("open an earlier --revision")
 
     def test_history_restores_changed_and_deleted_values(self) -> None:
         self.member.put("config", "gone")
