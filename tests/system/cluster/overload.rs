@@ -18,6 +18,7 @@ use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::auth_client::AuthClient;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use futures_util::future::try_join_all;
+use tokio::task::spawn_blocking;
 
 use super::members::{Cluster, Options, channel};
 use crate::support::scrape::Scrape;
@@ -63,8 +64,12 @@ async fn fill(cluster: &Cluster) {
 
 async fn wait_for_empty_pools(cluster: &Cluster) {
     for member in 0..cluster.urls().len() {
+        let port = client_port(cluster, member);
         let is_empty = async || {
-            let scrape = scrape(cluster, member);
+            // HTTP/1 puts complete even if their client has gone. They need the proxy between the members, which runs
+            // on this thread, so blocking scrapes would starve them and the heartbeats.
+            let scrape = spawn_blocking(move || Scrape::parse(&http_client::get(port, "/metrics").body));
+            let scrape = scrape.await.expect("the member responds");
             scrape.total("decklog_memory_pool_used_bytes") + scrape.total("etcd_debugging_mvcc_watcher_total")
                 == 0.0
         };
