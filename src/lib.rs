@@ -35,6 +35,9 @@ pub mod embed;
 pub mod server;
 // The client API, from the socket to the service that handles a request.
 mod api;
+// The objects that Kubernetes stores.
+#[doc(hidden)]
+pub mod kubernetes;
 // Peer connections, and the leader's duties.
 mod cluster;
 // Metrics, log output, traces and the audit log.

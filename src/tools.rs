@@ -6,6 +6,7 @@ mod convert;
 mod ctl;
 mod ctl_v2;
 mod doctor;
+mod encryption;
 mod go;
 pub mod health;
 mod help;

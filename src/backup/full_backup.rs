@@ -297,7 +297,7 @@ impl Archive {
 
     /// Reads a full backup and passes each record (a key-value pair, or a lease or auth row) to `on_effect`, along with
     /// the name of the part that holds it. Calls `on_read` once per part.
-    pub(super) fn read_full_backup(
+    pub fn read_full_backup(
         &self,
         full_backup: &FullBackup,
         on_read: &dyn Fn(),

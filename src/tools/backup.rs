@@ -3,16 +3,20 @@
 
 mod changes;
 mod choice;
+mod deletions;
 mod findings;
 mod follow;
 mod list;
+mod manifests;
 mod open;
 mod packed;
 mod rescue;
 mod restore;
 mod restore_report;
 mod scratch;
+mod selection;
 mod snapshot_file;
+mod source;
 #[cfg(test)]
 mod tests;
 mod times;
@@ -28,6 +32,7 @@ use clap::{Args, Parser};
 
 use crate::backup::{self, Archive, BackupSummary, Timeline, records};
 use crate::config::{AwsVariables, BackupLocation};
+use crate::kubernetes;
 use crate::net::client;
 use crate::net::tls::TlsArguments;
 use crate::server;
@@ -36,7 +41,7 @@ use crate::tools::help_text::examples;
 use crate::tools::output::OutputArguments;
 use crate::tools::{temporary, terminal, utl, variables};
 pub(super) use follow::is_follower_variable;
-use undo::MissingKeys;
+use selection::MissingKeys;
 
 /// Write, inspect and verify a continuous backup. S3 access uses the AWS_* environment variables.
 #[derive(Parser)]
@@ -57,9 +62,10 @@ enum Command {
     /// Check backup objects and hashes, and test the latest restore point in a temporary directory.
     #[command(after_help = examples(&["decklog backup verify s3://backups/prod"]))]
     Verify(verify::Flags),
-    /// Show when keys, users and roles were written or deleted.
+    /// Show when keys, users and roles were written or deleted, and what changed.
     #[command(after_help = examples(&[
         r#"decklog backup changes s3://backups/prod --prefix /app/ --since "2h ago""#,
+        "decklog backup changes s3://backups/prod --namespace shop --since 20:30 --until 21:30 --diff",
     ]))]
     Changes {
         #[command(flatten)]
@@ -119,6 +125,8 @@ enum Error {
     EtcdFile(#[from] etcd_files::Error),
     #[error(transparent)]
     Client(#[from] client::Error),
+    #[error(transparent)]
+    Encryption(#[from] kubernetes::ConfigError),
     #[error(
         "{0} is a file, not a backup directory; to restore a snapshot, use decklog snapshot restore (for \
          individual keys, see docs/deleted-keys.md)"
@@ -183,30 +191,25 @@ enum Error {
     )]
     DeletedEarlier { what: String, revision: i64 },
     #[error(
-        "the namespace was already terminating at that restore point, so Kubernetes would delete its objects \
-         again; choose a restore point or snapshot from before {0}, when its deletion began"
+        "the namespace has been terminating since {since}, so objects may be missing at that restore point; try \
+         --revision {revision}, or an older snapshot"
     )]
-    WasTerminating(String),
+    WasTerminating { since: String, revision: i64 },
+    #[error("several API servers have used this store; choose one with --etcd-prefix: {0}")]
+    SeveralRoots(String),
     #[error(
-        "the namespace is still terminating in the cluster, so Kubernetes would delete its objects again; \
-         retry after the controller manager finishes the deletion"
+        "{key} belongs to Kubernetes, and writing it behind the API server's back can destroy live objects. \
+         Nothing was written. Restore it through kubectl:\n{command}"
     )]
-    IsTerminating,
-    #[error(
-        "objects skipped because they were terminating and Kubernetes would delete them again: {objects}. To \
-         restore them, select these keys with --only, and try {remedy}"
-    )]
-    TerminatingSkipped { objects: usize, remedy: String },
-    #[error(
-        "Kubernetes objects not replaced because they may have been recreated: {0}. Read their old values with \
-         decklog open"
-    )]
-    Recreated(usize),
-    #[error(
-        "PersistentVolumes not restored because Kubernetes could erase their storage: {0}. Read their old values \
-         with decklog open, and recreate the deleted ones with kubectl, with the reclaim policy Retain"
-    )]
-    VolumesSkipped(usize),
+    KubernetesObject { key: String, command: String },
+    #[error("objects that could not be written whole: {0}")]
+    ObjectsNotWritten(usize),
+    #[error("all selected objects were left out; to include one, name its key with --only")]
+    AllOmitted,
+    #[error("changes that could not be shown whole: {0}; the first is to {1}")]
+    ChangesNotShown(usize, String),
+    #[error("--until is earlier than --since")]
+    EmptyPeriod,
     #[error("{0} already exists; choose another name")]
     FileExists(PathBuf),
     #[error("{0}: {1}")]

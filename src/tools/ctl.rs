@@ -19,6 +19,7 @@ mod txn;
 mod users;
 mod watch;
 mod watcher;
+mod yaml;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -31,13 +32,14 @@ use tracing_subscriber::prelude::*;
 use crate::base::version::ETCD_VERSION;
 use crate::net::client::{ClientIdentity, ConnectionArguments, EtcdClient};
 use crate::net::tls::TlsArguments;
+use crate::tools::encryption::EncryptionArguments;
 use crate::tools::help_text::examples;
 use crate::tools::pflag::{self, Shell, SplitCommandLine};
 use crate::tools::{runtime, terminal, utl};
 pub(super) use environment::is_variable;
 use failure::{CtlResult, Exit, ExitWith};
 pub(crate) use keys::prefix_range;
-use printer::Printer;
+use printer::{OutputFormat, Printer};
 
 /// The commands of the v2 etcdctl, each with the v3 command to suggest instead.
 const V2_COMMANDS: [(&str, &str); 11] = [
@@ -70,7 +72,7 @@ struct Line {
 
 #[derive(Args)]
 struct Globals {
-    /// Output format: simple, json, fields, table or protobuf.
+    /// Output format: simple, json, fields, table or protobuf. get also has yaml, which decodes Kubernetes objects.
     #[arg(short, long, env = TlsArguments::variable("ETCDCTL_WRITE_OUT"), value_name = "FORMAT")]
     #[arg(default_value = "simple")]
     write_out: String,
@@ -87,8 +89,13 @@ struct Globals {
 #[derive(Subcommand)]
 enum Command {
     /// Read a key or a range of keys.
-    #[command(after_help = examples(&["etcdctl get /app/mode", "etcdctl get /app/ --prefix --keys-only"]))]
-    Get(keys::GetFlags),
+    #[command(after_help = examples(&["etcdctl get /app/mode", "etcdctl get /app/ --prefix --keys-only", "etcdctl get /registry/pods/ --prefix -w yaml"]))]
+    Get {
+        #[command(flatten)]
+        flags: keys::GetFlags,
+        #[command(flatten)]
+        encryption: EncryptionArguments,
+    },
     /// Write a key. If the value is omitted, it is read from standard input.
     #[command(after_help = examples(&["etcdctl put /app/mode live"]))]
     Put(keys::PutFlags),
@@ -240,6 +247,10 @@ fn run_with_server(command: Command, globals: Globals) -> CtlResult {
         lines.without_time().with_target(false).with_filter(Targets::new().with_target("decklog", level));
     tracing_subscriber::registry().with(lines).try_init().exit_with(failure::FAILED)?;
     let printer = Printer::new(&globals.write_out, globals.hex)?;
+    // As in etcdctl, other commands refuse this format before they change anything.
+    if printer.format == OutputFormat::Yaml && !matches!(command, Command::Get { .. }) {
+        return Err(Exit::new(failure::BAD_FEATURE, printer::UNKNOWN_FORMAT));
+    }
     let context = Context { connection: globals.connection, printer };
     runtime::block_on(command.run(&context)).exit_with(failure::FAILED)?
 }
@@ -247,7 +258,7 @@ fn run_with_server(command: Command, globals: Globals) -> CtlResult {
 impl Command {
     async fn run(self, context: &Context) -> CtlResult {
         match self {
-            Self::Get(flags) => flags.run(context).await,
+            Self::Get { flags, encryption } => flags.run(context, &encryption).await,
             Self::Put(flags) => flags.run(context).await,
             Self::Del(flags) => flags.run(context).await,
             Self::Txn(flags) => flags.run(context).await,

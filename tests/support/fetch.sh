@@ -15,7 +15,7 @@ etcd_suite=${DECKLOG_ETCD_SUITE:-sid} kubernetes=${DECKLOG_KUBERNETES_VERSION:-1
 # Each source is a function `from_SOURCE` below. A name may have several rows, but only one that installs into the cache.
 # After the colon come the results: a directory of the cache, and programs for bin, which NEW=OLD renames.
 table="\
-system          group    basics file-systems systemd etcd kubernetes coredns grpcurl seaweedfs
+system          group    basics file-systems systemd etcd kubernetes kubernetes-api helm coredns grpcurl seaweedfs
 linters         group    shellcheck python-linters selenium
 console         group    basics chromium etcd prometheus selenium web
 basics          apt      curl iproute2 jq openssl procps xz-utils zip zstd
@@ -46,6 +46,7 @@ patroni-debian  closure  system patroni python3-etcd postgresql-15 postgresql-cl
 kubernetes      conda    kubernetes-server=$kubernetes : kube-apiserver kube-controller-manager kube-scheduler kube-proxy kubelet kubeadm
 kubernetes      group    kubectl
 kubectl         conda    kubernetes-client=$kubernetes : kubectl
+kubernetes-api  debian   sid golang-k8s-api-dev golang-k8s-apimachinery-dev : kubernetes-api/
 cni             conda    cni-plugins : bridge host-local loopback
 helm            conda    kubernetes-helm=4 : helm
 coredns         conda    coredns=1.8.4 : coredns

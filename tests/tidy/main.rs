@@ -53,6 +53,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "src/config/password_file.rs",
             "src/telemetry/logging/output.rs",
             "src/telemetry/logging/output/",
+            "src/kubernetes/encryption.rs",
             "src/tests/",
             "src/tools/inspect.rs",
             "src/tools/rescue.rs",

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::{leading_word, rust_files};
 
 /// The layers of `src`, from top to bottom.
-const LAYERS: &str = "tools embed server api cluster telemetry client_error pipeline backup state storage net config wire base";
+const LAYERS: &str = "tools embed server api kubernetes cluster telemetry client_error pipeline backup state storage net config wire base";
 /// The layers that are groups of separate modules. Each other layer is one module, whose files may use each other.
 const GROUPS: [&str; 6] = ["tools", "api", "cluster", "telemetry", "pipeline", "state"];
 

@@ -1,5 +1,5 @@
-//! `decklog restore`, which finds a restore point and writes it as a data directory or a snapshot file. Restoring keys
-//! into a running cluster (`--into`) is implemented in `undo`.
+//! `decklog restore`, which finds a restore point and writes it as a data directory or a snapshot file. Selected keys
+//! go to `undo` (`--into`) or to `manifests` (`--to-manifests`).
 
 use std::path::{Path, PathBuf};
 
@@ -8,18 +8,24 @@ use clap::{Arg, ArgGroup, Parser};
 use serde_json::json;
 
 use super::choice::PointSelector;
+use super::manifests::{Manifests, STDOUT};
 use super::restore_report::RestoreReport;
 use super::scratch::{self, RestoreInput};
+use super::selection::Selection;
 use super::snapshot_file::{EntryChoice, SnapshotFile};
+use super::source::KeySource;
 use super::{Error, OpenBackup, ReadOptions, rescue, times, undo};
 use crate::backup::{
     BackupSummary, FullBackup, GUESSED_TTL, MAX_BUMP, Replay, RestoreTarget, Segment, Timeline,
 };
 use crate::config::{BackupLocation, Config};
+use crate::kubernetes;
 use crate::net::client::ConnectionArguments;
 use crate::net::tls::TlsArguments;
 use crate::server;
+use crate::tools::encryption::EncryptionArguments;
 use crate::tools::help_text::examples;
+use crate::tools::shell;
 use crate::tools::temporary::TemporaryDir;
 use crate::tools::terminal;
 use crate::tools::utl::MemberArguments;
@@ -32,8 +38,19 @@ const MEMBER_FLAGS: [&str; 6] = [
     "initial_cluster_token",
     "initial_advertise_peer_urls",
 ];
-const UNDO_FLAGS: [&str; 7] =
-    ["endpoints", "discovery_srv", "prefix", "only", "namespace", "entry", "overwrite"];
+const SELECTED_KEY_FLAGS: [&str; 11] = [
+    "endpoints",
+    "discovery_srv",
+    "bypass_api_server",
+    "to_manifests",
+    "encryption_provider_config",
+    "prefix",
+    "only",
+    "namespace",
+    "etcd_prefix",
+    "entry",
+    "overwrite",
+];
 
 /// Restore from a continuous backup, by default to the latest restore point. S3 access uses the AWS_* environment
 /// variables.
@@ -43,23 +60,26 @@ const UNDO_FLAGS: [&str; 7] =
     r#"decklog restore --from s3://backups/prod --time "10m ago" --data-dir restored"#,
     "decklog restore --from s3://backups/prod --to-snapshot snapshot.db",
     "decklog restore --from snapshot.db --prefix /app/ --into 127.0.0.1:2379 --dry-run",
+    "decklog restore --from s3://backups/prod --revision 1700 --namespace shop --to-manifests shop.yaml",
 ]))]
 #[command(group = ArgGroup::new("moment").args(["revision", "time", "point"]))]
-#[command(group = ArgGroup::new("no_member").args(["endpoints", "to_snapshot", "dry_run"]).multiple(true))]
-// clap waives `requires` if the required flag conflicts with one that was given. So each flag for restoring into a
-// running cluster must itself conflict with the other kinds of output.
-#[command(group = ArgGroup::new("undo").args(UNDO_FLAGS).multiple(true).conflicts_with("to_snapshot").conflicts_with_all(MEMBER_FLAGS))]
+#[command(group = ArgGroup::new("no_member").args(["endpoints", "to_manifests", "to_snapshot", "dry_run"]).multiple(true))]
+#[command(group = ArgGroup::new("keys_output").args(["endpoints", "to_manifests"]))]
+// clap waives `requires` if the required flag conflicts with one that was given. So each flag for restoring selected
+// keys must itself conflict with the other kinds of output.
+#[command(group = ArgGroup::new("undo").args(SELECTED_KEY_FLAGS).multiple(true).conflicts_with("to_snapshot").conflicts_with_all(MEMBER_FLAGS))]
 #[command(mut_arg("endpoints", |into| {
     into.long("into").env(None).default_value(None).requires("selection")
-        .help_heading("Running cluster options").display_order(0)
+        .help_heading("Selected key options").display_order(0)
         .help("Restore keys into the running cluster at these endpoints, as new writes")
 }))]
 // With the short form `-d`, the typo `-dry-run` would name a domain, and the command would write.
 #[command(mut_arg("discovery_srv", |domain| domain.short(None).env(None).hide(true).requires("endpoints")))]
-#[command(mut_arg("entry", |entry| entry.requires("endpoints")))]
+#[command(mut_arg("entry", |entry| entry.requires("keys_output")))]
+#[command(mut_arg("encryption_provider_config", |file| file.requires("to_manifests").conflicts_with("endpoints")))]
 #[command(arg = mistaken_flag("--endpoints", "--into"), arg = mistaken_flag("--backup-to", "--from"))]
 pub(super) struct RestoreCommand {
-    /// Backup directory or s3://BUCKET/PREFIX. With --into, this can also be a snapshot file or archive.
+    /// Backup directory or s3://BUCKET/PREFIX. With --into or --to-manifests, this can also be a snapshot file or archive.
     #[arg(long, env = TlsArguments::variable("ETCD_BACKUP_TO"), value_name = "URL")]
     from: BackupLocation,
     #[command(flatten)]
@@ -77,10 +97,11 @@ pub(super) struct RestoreCommand {
     point: Option<RestoreTarget>,
     /// Increase the revision by at least this additional amount. Use it if clients have seen revisions that are not
     /// in the backup.
-    #[arg(long, value_name = "NUMBER", default_value = "0", conflicts_with_all = ["point", "endpoints"])]
+    #[arg(long, value_name = "NUMBER", default_value = "0", conflicts_with_all = ["point", "keys_output"])]
     #[arg(value_parser = clap::value_parser!(i64).range(0..=MAX_BUMP))]
     bump_revision: i64,
-    /// Skip missing objects and gaps, and report the lost revisions. Requires --into, --to-snapshot or --dry-run.
+    /// Skip missing objects and gaps, and report the lost revisions. Requires --into, --to-manifests,
+    /// --to-snapshot or --dry-run.
     #[arg(long, requires = "no_member", conflicts_with_all = ["time", "point"], conflicts_with_all = MEMBER_FLAGS)]
     rescue: bool,
     /// Read the backup and show the result without writing anything.
@@ -91,33 +112,41 @@ pub(super) struct RestoreCommand {
     to_snapshot: Option<PathBuf>,
     #[command(flatten, next_help_heading = "New member options")]
     member: MemberArguments,
-    #[command(flatten, next_help_heading = "Running cluster options")]
-    selection: undo::Selection,
-    #[command(flatten, next_help_heading = "Running cluster options")]
+    /// Write Kubernetes objects as YAML for kubectl, and print its commands. - is standard output.
+    #[arg(long, value_name = "FILE", requires = "selection", help_heading = "Selected key options")]
+    to_manifests: Option<PathBuf>,
+    #[command(flatten, next_help_heading = "Selected key options")]
+    selection: Selection,
+    #[command(flatten, next_help_heading = "Selected key options")]
     entry: EntryChoice,
-    /// Also overwrite existing keys whose values differ.
-    #[arg(long, requires = "endpoints", help_heading = "Running cluster options")]
+    #[command(flatten, next_help_heading = "Selected key options")]
+    encryption: EncryptionArguments,
+    /// Also overwrite existing keys whose values differ. With --to-manifests, write them for kubectl replace.
+    #[arg(long, requires = "keys_output", help_heading = "Selected key options")]
     overwrite: bool,
+    /// Copy Kubernetes keys named with --only unchecked, as etcdctl put would. Use it if the API server cannot start.
+    #[arg(long, requires_all = ["endpoints", "only"], help_heading = "Selected key options")]
+    #[arg(conflicts_with_all = ["prefix", "namespace", "to_manifests"])]
+    bypass_api_server: bool,
     #[command(flatten)]
     connection: ConnectionArguments,
 }
 
 impl RestoreCommand {
-    pub fn run(&self) -> Result<(), Error> {
-        let is_undo = !self.connection.access.endpoints.is_empty();
-        if is_undo && let Some(path) = SnapshotFile::path_in(&self.from)? {
-            if self.time.is_some() || self.point.is_some() || self.reading.timeline.is_some() || self.rescue {
-                return Err(Error::NoRestorePoints("use --revision, or omit it for the latest state"));
-            }
-            return self.undo().with_file(SnapshotFile::open(&path, self.entry)?, self.revision);
-        }
-        self.entry.reject_if_set(&self.from)?;
+    pub fn run(mut self) -> Result<(), Error> {
+        self.report.uses_stderr = self.to_manifests.as_ref().is_some_and(|file| file == STDOUT);
+        let has_selection = !self.connection.access.endpoints.is_empty() || self.to_manifests.is_some();
         // Validate the output flags before reading the backup, which may take long.
-        match &self.to_snapshot {
+        match self.to_snapshot.as_ref().or(self.to_manifests.as_ref().filter(|file| *file != STDOUT)) {
             Some(file) if file.symlink_metadata().is_ok() => return Err(Error::FileExists(file.clone())),
-            None if !is_undo && !self.dry_run => drop(self.member.config()?),
+            None if !has_selection && !self.dry_run => drop(self.member.config()?),
             _ => {}
         }
+        let encryption_keys = self.encryption.read()?;
+        if has_selection && let Some(path) = SnapshotFile::path_in(&self.from)? {
+            return self.restore_keys(self.open_file(&path)?, &encryption_keys);
+        }
+        self.entry.reject_if_set(&self.from)?;
         let initial_cluster_hash = self.member.planned_config()?.member.cluster_id.0;
         let selector = (self.revision.map(PointSelector::Revision))
             .or(self.time.map(PointSelector::Time))
@@ -139,9 +168,9 @@ impl RestoreCommand {
         );
         self.note_gap_before(&replay.full_backup, &backup.timelines);
         self.note_guessed_leases(&replay);
-        if is_undo {
-            let implicit_end = selector.is_none().then_some(revision);
-            return undo::Undo { implicit_end, ..self.undo() }.with_replay(&backup.archive, &replay);
+        if has_selection {
+            return self
+                .restore_keys(KeySource::Backup { backup: &backup, replay: &replay }, &encryption_keys);
         }
         if let Some(timeline) = backup.summary.unknown_timeline()
             && self.point.is_none()
@@ -173,15 +202,69 @@ impl RestoreCommand {
         Ok(())
     }
 
-    fn undo(&self) -> undo::Undo<'_> {
-        undo::Undo {
-            connection: &self.connection,
-            report: self.report,
-            selection: &self.selection,
-            overwrites: self.overwrite,
-            is_dry_run: self.dry_run,
-            implicit_end: None,
+    fn open_file(&self, path: &Path) -> Result<KeySource<'_>, Error> {
+        if self.time.is_some() || self.point.is_some() || self.reading.timeline.is_some() || self.rescue {
+            return Err(Error::NoRestorePoints("use --revision, or omit it for the latest state"));
         }
+        let file = SnapshotFile::open(path, self.entry)?;
+        let name = file.name.clone();
+        let source = KeySource::in_file(file, self.revision)?;
+        let revision = source.revision();
+        self.report.line(
+            "found",
+            &format!("Found:  revision {revision} in {name}"),
+            json!({ "revision": revision }),
+        );
+        Ok(source)
+    }
+
+    fn restore_keys(&self, source: KeySource<'_>, keys: &kubernetes::EncryptionKeys) -> Result<(), Error> {
+        let (selection, report, overwrites, is_dry_run) =
+            (&self.selection, self.report, self.overwrite, self.dry_run);
+        if let Some(file) = &self.to_manifests {
+            return Manifests { file, selection, keys, report, overwrites, is_dry_run }.write(&source);
+        }
+        let selected = source.select(selection, keys)?;
+        let object = selected.pairs.iter().find(|pair| {
+            selection.has_namespace()
+                || kubernetes::has_signature(&pair.value)
+                || selected.roots.contain(&pair.key)
+        });
+        if let Some(object) = object.filter(|_| !self.bypass_api_server) {
+            let (key, command) = (super::escape_bytes(&object.key), self.manifests_command(&source));
+            return Err(Error::KubernetesObject { key, command });
+        }
+        let has_point = self.revision.is_some() || self.time.is_some() || self.point.is_some();
+        let implicit_end =
+            (!has_point && matches!(source, KeySource::Backup { .. })).then(|| source.revision());
+        // Close the source before connecting to the cluster. A signal during the password prompt would leave an
+        // unpacked snapshot behind.
+        let rows = source.into_rows();
+        undo::Undo { connection: &self.connection, selection, report, overwrites, is_dry_run, implicit_end }
+            .run(selected.pairs, rows)
+    }
+
+    /// Returns the command that writes the same keys from the same restore point as manifests.
+    fn manifests_command(&self, source: &KeySource<'_>) -> String {
+        let mut words = vec![format!("--from={}", self.from), format!("--revision={}", source.revision())];
+        if let KeySource::Backup { backup, replay } = source {
+            words.extend(
+                (backup.timelines.len() > 1).then(|| format!("--timeline={}", replay.full_backup.timeline)),
+            );
+            words.extend(
+                self.reading
+                    .backup_key_file
+                    .iter()
+                    .map(|file| format!("--backup-key-file={}", file.display())),
+            );
+        }
+        words.extend(self.entry.argument());
+        words.extend(self.rescue.then(|| "--rescue".to_owned()));
+        words.extend(self.selection.arguments());
+        words.extend(self.overwrite.then(|| "--overwrite".to_owned()));
+        super::escape_bytes(
+            format!("decklog restore {} --to-manifests objects.yaml", shell::command(words)).as_bytes(),
+        )
     }
 
     /// Reports the last gap before `full_backup` if `decklog backup follow` writes its timeline. Unlike a member, that

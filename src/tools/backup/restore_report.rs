@@ -7,16 +7,21 @@ use serde_json::{Value, json};
 
 use super::{escape_bytes, print_line};
 use crate::tools::output::OutputArguments;
+use crate::tools::terminal;
 
 #[derive(Args, Clone, Copy)]
 pub(super) struct RestoreReport {
     #[command(flatten)]
     output: OutputArguments,
+    /// Whether standard output carries manifests, so that the report must go to standard error.
+    #[arg(skip)]
+    pub uses_stderr: bool,
 }
 
 impl RestoreReport {
     /// Prints `text`, or with JSON output, prints the object `fields` with `kind` and `text` added.
     pub fn line(self, kind: &str, text: &str, mut fields: Value) {
+        let print_line = if self.uses_stderr { terminal::print_stderr } else { print_line };
         if !self.output.is_json() {
             return print_line(text);
         }

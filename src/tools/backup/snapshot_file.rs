@@ -1,5 +1,5 @@
 //! Opens a snapshot file (plain, compressed or in an archive), or the database of a stopped etcd member, as the source
-//! of `decklog open` and `decklog restore --into`.
+//! of `decklog open` and of the selected keys of `decklog restore`.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -34,6 +34,11 @@ pub(super) struct SnapshotFile {
 }
 
 impl EntryChoice {
+    /// Returns the flag that repeats this choice in another command.
+    pub fn argument(self) -> Option<String> {
+        self.entry.map(|number| format!("--entry={number}"))
+    }
+
     /// Fails if `--entry`, which selects a snapshot within an archive, was given. Called for sources that are not
     /// archives.
     pub fn reject_if_set(self, source: impl ToString) -> Result<(), Error> {

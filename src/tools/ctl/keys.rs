@@ -9,12 +9,13 @@ use clap::Args;
 use futures_util::stream::{self, StreamExt};
 use prost::Message;
 
-use super::Context;
 use super::failure::{BAD_FEATURE, CtlResult, Exit, ExitWith, FAILED, exactly};
 use super::fields::FieldLines;
 use super::printer::{OutputFormat, Printer, SimpleLines, print};
+use super::{Context, yaml};
 use crate::base::prefix::span;
 use crate::net::client::EtcdClient;
+use crate::tools::encryption::EncryptionArguments;
 use crate::tools::{go, terminal};
 use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::wire::etcdserverpb::{
@@ -233,7 +234,15 @@ impl GetFlags {
         Ok((order, target))
     }
 
-    pub(super) async fn run(self, context: &Context) -> CtlResult {
+    pub(super) async fn run(self, context: &Context, encryption: &EncryptionArguments) -> CtlResult {
+        let is_yaml = context.printer.format == OutputFormat::Yaml;
+        if is_yaml && context.printer.hex {
+            return Err(conflicting_flags("hex", "write-out=yaml"));
+        }
+        if !is_yaml && encryption.is_given() {
+            return Err(Exit::usage("--encryption-provider-config is only for `--write-out=yaml`"));
+        }
+        let keys = encryption.read().exit_with(FAILED)?;
         let (request, client, printer) = (self.request()?, context.client().await?, context.printer);
         let response =
             if self.stream { streamed(&client, request).await? } else { client.call(request).await? };
@@ -241,7 +250,11 @@ impl GetFlags {
             return Err(Exit::usage("--count-only is only for `--write-out=fields`"));
         }
         if !self.print_value_only {
-            return print_range(printer, &response);
+            return if is_yaml {
+                yaml::print_pairs(&response.kvs, &keys)
+            } else {
+                print_range(printer, &response)
+            };
         }
         if printer.format != OutputFormat::Simple {
             return Err(Exit::usage("print-value-only is only for `--write-out=simple`"));

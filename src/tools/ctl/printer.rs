@@ -10,12 +10,14 @@ use crate::net::client::NamedMessage;
 use crate::tools::table;
 use crate::wire::EncodedKeyValue;
 
-const FORMATS: [(&str, OutputFormat); 5] = [
+pub(super) const UNKNOWN_FORMAT: &str = "unsupported output format";
+const FORMATS: [(&str, OutputFormat); 6] = [
     ("simple", OutputFormat::Simple),
     ("json", OutputFormat::Json),
     ("fields", OutputFormat::Fields),
     ("table", OutputFormat::Table),
     ("protobuf", OutputFormat::Protobuf),
+    ("yaml", OutputFormat::Yaml),
 ];
 
 #[derive(Clone, Copy, PartialEq)]
@@ -25,6 +27,7 @@ pub(super) enum OutputFormat {
     Fields,
     Table,
     Protobuf,
+    Yaml,
 }
 
 #[derive(Clone, Copy)]
@@ -51,7 +54,7 @@ pub(super) struct SimpleLines {
 impl Printer {
     pub(super) fn new(name: &str, hex: bool) -> CtlResult<Self> {
         let found = FORMATS.into_iter().find(|(known, _)| *known == name);
-        let (name, format) = found.ok_or_else(|| Exit::new(BAD_FEATURE, "unsupported output format"))?;
+        let (name, format) = found.ok_or_else(|| Exit::new(BAD_FEATURE, UNKNOWN_FORMAT))?;
         Ok(Self { format, hex, name })
     }
 

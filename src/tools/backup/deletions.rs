@@ -1,5 +1,5 @@
-//! Finds the revision at which the deletion of a key started, so that `decklog restore --into` can suggest a revision
-//! to restore.
+//! Finds the revision at which the deletion of a key started, so that `decklog restore` can suggest a revision to
+//! restore.
 //!
 //! Kubernetes deletes some objects in two steps: it writes a `deletionTimestamp` into the object, and later removes the
 //! key. The revision before the removal is therefore too late to restore.
@@ -8,8 +8,8 @@ use std::collections::HashMap;
 
 use prost::Message;
 
-use super::kubernetes::Phase;
 use crate::backup::{self, Archive, Replay};
+use crate::kubernetes::{EncryptionKeys, Object};
 use crate::wire::KeyValue;
 
 /// The key deletions between a full backup and the restore point replayed from it, used to suggest a revision at which
@@ -28,6 +28,7 @@ impl Deletions {
         archive: &Archive,
         replay: &Replay,
         is_wanted: &dyn Fn(&[u8]) -> bool,
+        keys: &EncryptionKeys,
     ) -> Result<Self, backup::Error> {
         let mut found = Self::default();
         archive.read_changes(replay, &mut |change| {
@@ -39,7 +40,7 @@ impl Deletions {
             let started = found.unfinished.remove(&*pair.key).unwrap_or(revision);
             if change.tombstone {
                 found.last = Some(started);
-            } else if matches!(Phase::of_pair(&pair), Phase::Terminating(_)) {
+            } else if matches!(Object::decode(&pair, keys), Ok(Some(object)) if object.is_terminating()) {
                 found.unfinished.insert(Box::from(&*pair.key), started);
             }
         })?;
