@@ -5,8 +5,10 @@
 mod config;
 mod directory;
 mod etcd_file;
+mod kubernetes;
+#[path = "../support/objects.rs"]
+mod objects;
 #[path = "../support/seeds.rs"]
-#[expect(dead_code, reason = "other suites use more of it")]
 mod seeds;
 mod snapshot_chunks;
 mod state;

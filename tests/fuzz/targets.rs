@@ -9,11 +9,15 @@ mod etcd_streams;
 mod header_blocks;
 mod json_requests;
 mod jwt;
+mod kubernetes_objects;
 mod log_records;
 mod peer_frames;
 mod pem_files;
 mod snapshot_stream;
 mod v2_requests;
+
+#[path = "../support/objects.rs"]
+mod objects;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -48,6 +52,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "header_blocks", seeds: header_blocks::seeds, run: header_blocks::run },
     Target { name: "json_requests", seeds: json_requests::seeds, run: json_requests::run },
     Target { name: "jwt", seeds: jwt::seeds, run: jwt::run },
+    Target { name: "kubernetes_objects", seeds: kubernetes_objects::seeds, run: kubernetes_objects::run },
     Target { name: "log_records", seeds: log_records::seeds, run: log_records::run },
     Target { name: "peer_frames", seeds: peer_frames::seeds, run: peer_frames::run },
     Target { name: "pem_files", seeds: pem_files::seeds, run: pem_files::run },

@@ -2,6 +2,7 @@
 //! cluster. One serves most requests from its watch cache, and the other sends all reads to Decklog.
 
 mod control_plane;
+mod decoding;
 mod faulty_standby;
 mod kubelets;
 mod lists;

@@ -44,6 +44,7 @@ mod large_stores;
 mod locks;
 mod logging;
 mod manifests;
+mod objects;
 mod open;
 mod operating;
 mod peer_calls;

@@ -16,6 +16,8 @@ const SEARCH_TIME: Duration = Duration::from_secs(1);
 const CONTEXT_LINES: usize = 2;
 /// The fields that identify an item in a list. They are shown although they are unchanged.
 const ITEM_NAMES: [&str; 2] = ["name", "type"];
+/// The name and value of an entry that stands for the unchanged entries of a map, and that entry in YAML.
+const ELLIPSIS: (&str, &str) = ("...", r#""...": "...""#);
 /// The top-level fields of a Secret that hold no secret, apart from its annotations.
 const PUBLIC_FIELDS: [&str; 5] = ["apiVersion", "immutable", "kind", "metadata", "type"];
 
@@ -105,7 +107,8 @@ impl Version<'_> {
 
 fn hide(secret: &mut Value, label: &str) {
     match secret {
-        Value::Object(entries) => entries.values_mut().for_each(|value| *value = label.into()),
+        Value::Object(entries) => entries.values_mut().for_each(|value| hide(value, label)),
+        other if other == ELLIPSIS.0 => {}
         other => *other = label.into(),
     }
 }
@@ -113,13 +116,22 @@ fn hide(secret: &mut Value, label: &str) {
 /// Reduces two different trees to the parts that differ, with the path to each.
 fn remove_common_parts(old: &mut Value, new: &mut Value) {
     match (old, new) {
-        (Value::Object(old), Value::Object(new)) => old.retain(|name, before| match new.get_mut(name) {
-            Some(after) if before == after => new.remove(name).is_none(),
-            after => {
-                after.into_iter().for_each(|after| remove_common_parts(before, after));
-                true
+        (Value::Object(old), Value::Object(new)) => {
+            let entries = old.len();
+            old.retain(|name, before| match new.get_mut(name) {
+                Some(after) if before == after => new.remove(name).is_none(),
+                after => {
+                    after.into_iter().for_each(|after| remove_common_parts(before, after));
+                    true
+                }
+            });
+            // A map without changed entries must not look empty.
+            if old.len() < entries && (old.is_empty() || new.is_empty()) {
+                for map in [old, new] {
+                    map.entry(ELLIPSIS.0).or_insert(ELLIPSIS.0.into());
+                }
             }
-        }),
+        }
         // Items are paired by their position, which is right unless some were inserted or removed. Otherwise, the
         // diff of their lines aligns them.
         (Value::Array(old), Value::Array(new))
@@ -145,7 +157,8 @@ fn diff(trees: [Option<Value>; 2]) -> Result<Vec<String>, kubernetes::Error> {
     let [old, new] = trees.map(|tree| match tree {
         None => Ok(Vec::new()),
         Some(Value::String(text)) => Ok(text.split('\n').map(str::to_owned).collect()),
-        Some(tree) => kubernetes::to_yaml(&tree).map(|text| text.lines().map(str::to_owned).collect()),
+        Some(tree) => kubernetes::to_yaml(&tree)
+            .map(|text| text.lines().map(|line| line.replace(ELLIPSIS.1, ELLIPSIS.0)).collect()),
     });
     let (old, new): (Vec<String>, Vec<String>) = (old?, new?);
     let deadline = Some(Instant::now() + SEARCH_TIME);
