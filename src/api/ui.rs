@@ -4,6 +4,7 @@
 //! Markup in keys and values is displayed as plain text. The console uses no cookies, so a page on another site cannot
 //! make use of a login.
 
+pub(crate) mod objects;
 pub(crate) mod search;
 
 use bytes::Bytes;
@@ -39,8 +40,8 @@ const FILES: &[(&str, &str, &str)] = files! {
     "text/css; charset=utf-8": "base.css" "pages.css";
     "text/javascript; charset=utf-8":
         "api.js" "browser.js" "bytes.js" "chart.js" "cluster.js" "dialog.js" "diff.js" "dom.js" "edit.js"
-        "field.js" "folder.js" "format.js" "history.js" "json.js" "key.js" "keys.js" "kinds.js"
-        "leases.js" "listing.js" "live.js" "load.js" "main.js" "metrics.js" "protobuf.js" "rights.js"
+        "field.js" "folder.js" "format.js" "history.js" "json.js" "key.js" "keys.js" "kubernetes.js"
+        "leases.js" "listing.js" "live.js" "load.js" "main.js" "metrics.js" "rights.js"
         "search.js" "space.js" "transfer.js" "tree.js" "treemap.js" "users.js" "value.js";
 };
 

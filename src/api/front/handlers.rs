@@ -18,6 +18,7 @@ use crate::api::rpc::Rule::{self, Admin, ByRequest, Public, User};
 use crate::api::v2::V2Api;
 use crate::wire::MessageDecoder;
 use crate::wire::console::names_server::Names;
+use crate::wire::console::objects_server::Objects;
 use crate::wire::console::overview_server::Overview;
 use crate::wire::console::quotas_server::Quotas;
 use crate::wire::etcdserverpb::auth_server::Auth;
@@ -142,6 +143,7 @@ const CALLS: &[RpcRow] = &[
     call("/decklogusage.Usage/Space", User, Reads, by_service!(kv.space)).served_by_learners(),
     call("/decklogusage.Usage/Load", User, Reads, by_service!(kv.load)).served_by_learners(),
     call("/decklogconsole.Names/Search", User, Reads, by_service!(kv.search)).served_by_learners(),
+    call("/decklogconsole.Objects/Decode", User, Reads, by_service!(kv.decode)).served_by_learners(),
     call("/decklogconsole.Quotas/PrefixQuotas", User, Reads, by_service!(kv.prefix_quotas)).served_by_learners(),
     call("/decklogconsole.Overview/MemberStatuses", User, Reads, by_service!(maintenance.member_statuses)),
     call("/grpc.health.v1.Health/Check", Public, Reads, by_service!(health.check)).essential(),

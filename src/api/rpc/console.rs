@@ -5,6 +5,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use super::{KvService, MaintenanceService};
+use crate::api::ui::objects;
 use crate::api::ui::search::{MAX_FOUND_BYTES, NameSearch};
 use crate::base::budget::{Account, Lane};
 use crate::base::ids::MemberId;
@@ -13,9 +14,11 @@ use crate::base::version::DECKLOG_VERSION;
 use crate::base::yielding::YieldCounter;
 use crate::client_error::ClientError;
 use crate::wire::console::names_server::Names;
+use crate::wire::console::objects_server::Objects;
 use crate::wire::console::overview_server::Overview;
 use crate::wire::console::{
-    MemberStatus, MemberStatusesRequest, MemberStatusesResponse, SearchRequest, SearchResponse,
+    DecodeRequest, DecodeResponse, MemberStatus, MemberStatusesRequest, MemberStatusesResponse,
+    SearchRequest, SearchResponse,
 };
 use crate::wire::etcdserverpb::StatusRequest;
 use crate::wire::etcdserverpb::maintenance_server::Maintenance;
@@ -49,6 +52,22 @@ impl Names for KvService {
             Ok(search.finish(None))
         };
         long_work::read(scan).await?.map(Response::new)
+    }
+}
+
+#[tonic::async_trait]
+impl Objects for KvService {
+    async fn decode(&self, request: Request<DecodeRequest>) -> Result<Response<DecodeResponse>, Status> {
+        if !self.serves_ui {
+            return Err(Status::failed_precondition("decklog: decoding objects requires --enable-ui"));
+        }
+        let (_, extensions, request) = request.into_parts();
+        let account = Account::of(&extensions);
+        let _scan_guard = account.lock_scan().await;
+        let permit = account.take(Lane::Responses, objects::max_memory_bytes(&request)).await?;
+        // The job holds the permit, because it continues if the client cancels the call.
+        let (response, _permit) = long_work::read(move || (objects::decode(&request), permit)).await?;
+        Ok(Response::new(response))
     }
 }
 

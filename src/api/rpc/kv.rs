@@ -41,6 +41,7 @@ pub struct KvService {
     pub removed_through: watch::Receiver<Revision>,
     pub max_txn_ops: usize,
     pub max_request_bytes: usize,
+    pub serves_ui: bool,
     pub metrics: Metrics,
     pub guard: Guard,
 }

@@ -73,7 +73,7 @@ export async function call(path, request = {}, signal) {
   return (await send(`../v3/${path}`, JSON.stringify(request), signal)).json();
 }
 
-/** Reads the member's own data, so it also works without a quorum. @param {object} request @param {AbortSignal} signal */
+/** Reads the member's own data, so it also works without a quorum. @param {object} request @param {AbortSignal} [signal] */
 export const range = (request, signal) => call("kv/range", { ...request, serializable: true }, signal);
 
 /** Turns the errors with this code into `undefined`. For `catch`. @param {number} code */

@@ -7,6 +7,7 @@ import { diffView } from "./diff.js";
 import { h, note } from "./dom.js";
 import { jsonTest, valueField } from "./field.js";
 import { isJson } from "./json.js";
+import { refuseObjects } from "./kubernetes.js";
 import { comparable } from "./value.js";
 
 /** The key is not the one that the user has seen. */
@@ -20,7 +21,8 @@ class Conflict extends Error {
 }
 
 /** @param {Bytes} key @param {KeyValue | undefined} seen @param {object} operation */
-async function swap(key, seen, operation) {
+async function swap(key, seen, operation, value = "") {
+  await refuseObjects([{ key, value }]);
   const compare = { key: btoa(key), target: "MOD", result: "EQUAL", mod_revision: seen?.mod_revision ?? "0" };
   const failure = [{ request_range: { key: btoa(key) } }];
   const { succeeded, responses } = await call("kv/txn", { compare: [compare], success: [operation], failure });
@@ -29,7 +31,7 @@ async function swap(key, seen, operation) {
 
 /** The key keeps its lease. @param {Bytes} key @param {KeyValue | undefined} seen @param {Bytes} value */
 function put(key, seen, value) {
-  return swap(key, seen, { request_put: { key: btoa(key), value: btoa(value), lease: seen?.lease } });
+  return swap(key, seen, { request_put: { key: btoa(key), value: btoa(value), lease: seen?.lease } }, value);
 }
 
 /** @param {Bytes} bytes */
@@ -42,20 +44,8 @@ function difference(theirs, own) {
   return [note("Overwriting removes lines marked - and adds lines marked +."), diffView(...comparable(value, own))];
 }
 
-/** The prefix of Kubernetes' objects. */
-export const KUBERNETES = "/registry/";
-
-/** @param {Bytes} key A key or a folder. */
-export function kubernetesWarning(key) {
-  const warning = "This bypasses the Kubernetes API server and all its checks.";
-  return key.startsWith(KUBERNETES) && h("p", "note warn", warning);
-}
-
 /** @param {KeyValue} pair */
-function subject(pair) {
-  const key = atob(pair.key);
-  return [h("p", "mono", quote(key)), kubernetesWarning(key)];
-}
+const subject = (pair) => h("p", "mono", quote(atob(pair.key)));
 
 /** @param {Bytes} prefix @param {(key: Bytes) => void} done */
 export function create(prefix, done) {
@@ -100,7 +90,7 @@ export function edit(pair, done) {
     }
   };
   const act = () => save(pair);
-  ask({ title: "Edit value", verb: "Save", act }, ...subject(pair), value.element);
+  ask({ title: "Edit value", verb: "Save", act }, subject(pair), value.element);
   value.area.focus();
 }
 
@@ -108,7 +98,7 @@ export function edit(pair, done) {
 export function remove(pair, done) {
   const act = () => swap(atob(pair.key), pair, { request_delete_range: { key: pair.key } }).finally(done);
   const hint = note("The value remains in the key's history until the next compaction.");
-  ask({ title: "Delete this key?", verb: "Delete", tone: "danger", act }, ...subject(pair), hint);
+  ask({ title: "Delete this key?", verb: "Delete", tone: "danger", act }, subject(pair), hint);
 }
 
 /** @param {KeyValue} old @param {KeyValue | undefined} present @param {() => void} done */
@@ -116,5 +106,5 @@ export function putBack(old, present, done) {
   const act = () => put(atob(old.key), present, atob(old.value ?? "")).finally(done);
   const lease = present?.lease ? "The key keeps its lease." : "The key will have no lease.";
   const hint = note(`The value from revision ${old.mod_revision} is written as a new version. ${lease}`);
-  ask({ title: "Restore this version?", verb: "Restore", act }, ...subject(old), hint);
+  ask({ title: "Restore this version?", verb: "Restore", act }, subject(old), hint);
 }

@@ -4,8 +4,8 @@ import { ApiError, call, DENIED, UNAUTHENTICATED } from "./api.js";
 import { prefixRange, quote, rangeFields, toText, unquote } from "./bytes.js";
 import { ask, Objection, tell } from "./dialog.js";
 import { button, download, fill, h, load, messageOf, note } from "./dom.js";
-import { KUBERNETES, kubernetesWarning } from "./edit.js";
 import { count, number, plural } from "./format.js";
+import { refuseObjects, refuseObjectsIn } from "./kubernetes.js";
 import { covers, within } from "./rights.js";
 import { countKeys, exported, Import, LIMITS, MAX_KEYS, readExport } from "./transfer.js";
 
@@ -72,8 +72,7 @@ function deleteFolder(prefix, done) {
   let shown;
   const recount = async () => {
     shown = await countKeys([keys], closed);
-    const hasObjects = KUBERNETES.startsWith(prefix) && (await countKeys([prefixRange(KUBERNETES)], closed)).keys > 0;
-    return [h("p", "figure", plural(shown.keys, "key")), kubernetesWarning(hasObjects ? KUBERNETES : prefix)];
+    return [h("p", "figure", plural(shown.keys, "key"))];
   };
   /** @param {boolean} acceptsChanges Whether counted keys may have new values. @returns {Promise<void>} */
   const remove = async (acceptsChanges) => {
@@ -82,6 +81,7 @@ function deleteFolder(prefix, done) {
       throw new Error("Check the number of keys first. Nothing was deleted.");
     }
     if (shown.keys > MAX_KEYS) throw new Error("This prefix has too many keys. Use etcdctl del --prefix.");
+    await refuseObjectsIn(prefix, closed);
     // No key may be deleted that was not counted.
     const next = String(BigInt(shown.revision) + 1n);
     const limit = acceptsChanges ? { target: "CREATE", create_revision: next } : { target: "MOD", mod_revision: next };
@@ -149,12 +149,10 @@ function preview({ prefix, pairs }, folder) {
   const last = pairs.at(-1);
   if (!last) return [];
   const [before, after] = [prefix, folder].map((start) => h("strong", "mono", quote(start + last.key)));
-  const object = pairs.find(({ key }) => (folder + key).startsWith(KUBERNETES));
   const isJoined = folder !== prefix && pairs.some(({ key }) => !key.startsWith("/"));
   return [
     h("p", "", "For example, ", before, " becomes ", after),
     isJoined && slashWarning(folder, "key names are appended without a separator"),
-    object && kubernetesWarning(KUBERNETES),
   ];
 }
 
@@ -203,6 +201,9 @@ export function importFolder(done) {
     work ??= new Import((await content)?.pairs ?? [], unquote(target.value), overwrite.checked);
     for (const field of [file, target, overwrite]) field.disabled = true;
     try {
+      const { pairs, prefix } = work;
+      fill(progress, "Checking the keys…");
+      if (!work.done) await refuseObjects(pairs.map(({ key, value }) => ({ key: prefix + key, value })));
       while (work.done < work.pairs.length && !closed.aborted) {
         fill(progress, outcome(work));
         await work.step();

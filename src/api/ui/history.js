@@ -5,19 +5,21 @@ import { diffView } from "./diff.js";
 import { badge, button, fill, h, load, note, problem } from "./dom.js";
 import { putBack } from "./edit.js";
 import { count, number, size } from "./format.js";
-import { comparable, valueView } from "./value.js";
+import { decode, offerManifest } from "./kubernetes.js";
+import { comparable, flawOf, valueView } from "./value.js";
 
 const VERSIONS_PER_PAGE = 10;
 const MAX_DELETIONS = 20;
 const COMPACTED = "Older versions were compacted.";
+const ONLY_BOOKKEEPING = "Nothing has changed outside of managedFields.";
 const NOT_IN_COPY =
   "This copy has no older versions. If its source is a continuous backup, open an earlier --revision.";
 
 /**
- * @param {Bytes} key @param {KeyValue | undefined} present
+ * @param {Bytes} key @param {KeyValue | undefined} present @param {(pair: KeyValue) => boolean} isObject
  * @param {(() => void) | undefined} onWrite Missing if the user may only read. @param {AbortSignal} signal
  */
-export function historyView(key, present, onWrite, signal) {
+export function historyView(key, present, isObject, onWrite, signal) {
   let isSearching = false;
 
   /** The pair before a change. `undefined` after a compaction. @param {string} revision */
@@ -34,10 +36,10 @@ export function historyView(key, present, onWrite, signal) {
       if (pair.version === "1") {
         const created = number(pair.mod_revision);
         const search = !isSearching && onDemand("Look for earlier deletions", async () => [deletions(created)]);
-        return [...shown, version(pair), search];
+        return [...shown, await version(pair), search];
       }
       const older = await before(pair.mod_revision);
-      shown.push(version(pair, older));
+      shown.push(await version(pair, older));
       pair = older;
     }
     const end = note(session.isCopy ? NOT_IN_COPY : COMPACTED);
@@ -45,19 +47,36 @@ export function historyView(key, present, onWrite, signal) {
   };
 
   /** @param {KeyValue} pair @param {KeyValue} [older] */
-  const version = (pair, older) => {
+  const version = async (pair, older) => {
     const value = atob(pair.value ?? "");
+    const action = isObject(pair)
+      ? button("Download manifest", () => offerManifest(pair))
+      : onWrite && button("Restore this version", () => putBack(pair, present, onWrite));
     const title = h(
       "div",
       "row",
       h("strong", "", `Revision ${pair.mod_revision}`),
       h("span", "muted grow", `version ${count(number(pair.version))}, ${size(value.length)}`),
-      pair === present
-        ? badge("current", "accent")
-        : onWrite && button("Restore this version", () => putBack(pair, present, onWrite)),
+      pair === present ? badge("current", "accent") : action,
     );
-    const body = older ? diffView(...comparable(atob(older.value ?? ""), value)) : valueView(value, { name: "" });
-    return h("article", "version stack", title, body);
+    return h("article", "version stack", title, ...(await change(pair, older)));
+  };
+
+  /** What a version has changed. @param {KeyValue} pair @param {KeyValue} [older] @returns {Promise<Content[]>} */
+  const change = async (pair, older) => {
+    const objectOf = async (/** @type {KeyValue | undefined} */ one) =>
+      one && isObject(one) ? decode(one, "COMPARABLE") : undefined;
+    const [old, fresh] = await Promise.all([older, pair].map(objectOf));
+    const draw = async () => {
+      const value = atob(pair.value ?? "");
+      if (!older) return [valueView(value, { name: "" }, fresh)];
+      const flaw = flawOf((fresh?.note ? fresh : old) ?? {});
+      if (!old?.yaml || !fresh?.yaml) return [flaw, diffView(...comparable(atob(older.value ?? ""), value))];
+      return [flaw, old.yaml === fresh.yaml ? note(ONLY_BOOKKEEPING) : diffView(old.yaml, fresh.yaml)];
+    };
+    // A Secret that cannot be decoded is recognized by its key.
+    const isSecret = [old, fresh].some((one) => one && (one.yaml ? one.is_secret : key.includes("/secrets/")));
+    return isSecret ? [onDemand("Show the Secret's values", draw)] : draw();
   };
 
   /** Only a watch finds deletions. It reads the history of all keys, and does not say when it is through. @param {number} until */

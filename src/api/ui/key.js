@@ -6,6 +6,7 @@ import { badge, button, choice, fill, h, note, patch, pause, problem, route } fr
 import { edit, remove } from "./edit.js";
 import { count, leaseId, number, size } from "./format.js";
 import { historyView } from "./history.js";
+import { decode, findRoot, isSigned, offerManifest } from "./kubernetes.js";
 import { valueView } from "./value.js";
 
 /** A key that changes all the time is read again at this interval. */
@@ -25,6 +26,8 @@ export class KeyView {
   #pair = null;
   #isStale = false;
   #isWritable = false;
+  /** Whether the key lies below the prefix of a Kubernetes API server. @type {boolean | undefined} */
+  #hasRoot;
 
   /**
    * @param {Bytes} key @param {string} back The address without this key.
@@ -62,12 +65,13 @@ export class KeyView {
   async #read() {
     this.#isStale = false;
     try {
+      this.#hasRoot ??= (await findRoot([this.key])) !== undefined;
       const { kvs } = await range({ key: btoa(this.key) }, this.end.signal);
       const [old, pair] = [this.#pair, kvs?.[0]];
       patch(this.#facts, pair ? facts(pair) : note("This key does not exist."));
       if (old !== null && old?.mod_revision === pair?.mod_revision) return;
       this.#pair = pair;
-      if (!old || !pair) this.#drawActions();
+      if (!old || !pair || isSigned(old) !== isSigned(pair)) this.#drawActions();
       // A history stays as it is while the user reads it.
       if (old === null || this.#tab === "Value") this.#drawBody();
       else if (!this.#body.querySelector(".newer")) {
@@ -84,11 +88,16 @@ export class KeyView {
     this.onWrite(this.key);
   };
 
+  /** @param {KeyValue} pair */
+  #isObject = (pair) => this.#hasRoot || isSigned(pair);
+
   #drawActions() {
     const withPair = (/** @type {typeof edit} */ act) => () => this.#pair && act(this.#pair, this.#written);
     const buttons = [button("Edit", withPair(edit)), button("Delete", withPair(remove), "bad")];
-    const actions = this.#isWritable ? buttons : [badge("read only")];
-    fill(this.#actions, ...(this.#pair ? actions : []));
+    if (!this.#pair) fill(this.#actions);
+    else if (this.#isObject(this.#pair))
+      fill(this.#actions, badge("change with kubectl"), button("Download manifest", withPair(offerManifest)));
+    else fill(this.#actions, ...(this.#isWritable ? buttons : [badge("read only")]));
   }
 
   #drawBody() {
@@ -98,12 +107,12 @@ export class KeyView {
     this.#tabEnd = new AbortController();
     const signal = AbortSignal.any([this.end.signal, this.#tabEnd.signal]);
     const onWrite = this.#isWritable ? this.#written : undefined;
-    if (this.#tab === "History") fill(this.#body, historyView(this.key, pair, onWrite, signal));
-    else
-      fill(
-        this.#body,
-        pair ? valueView(atob(pair.value ?? ""), this.#form) : note("Its history may have older values."),
-      );
+    const show = (/** @type {Decoded} */ object) =>
+      signal.aborted || fill(this.#body, valueView(atob(pair?.value ?? ""), this.#form, object));
+    if (this.#tab === "History") fill(this.#body, historyView(this.key, pair, this.#isObject, onWrite, signal));
+    else if (!pair) fill(this.#body, note("Its history may have older values."));
+    else if (this.#isObject(pair)) decode(pair, "WHOLE").then(show);
+    else show({});
   }
 }
 

@@ -7,6 +7,9 @@ import { ALL_KEYS, END, prefixRange } from "./bytes.js";
 /** Also assumed if the rights cannot be known. The server checks each call in any case. @type {Rights} */
 const ALL_RIGHTS = { isRoot: true, readable: [ALL_KEYS], writable: [ALL_KEYS] };
 
+/** The rights that the page has read last. */
+let latest = ALL_RIGHTS;
+
 /** @param {Permission} permission @returns {KeyRange} */
 export function rangeOf({ key = "", range_end = "" }) {
   const [from, end] = [atob(key) || ALL_KEYS.from, atob(range_end)];
@@ -15,8 +18,8 @@ export function rangeOf({ key = "", range_end = "" }) {
 
 /** @param {AbortSignal} signal @returns {Promise<Rights>} */
 export async function ownRights(signal) {
-  const rights = await grantedRights(signal);
-  return session.isReadOnly ? { ...rights, writable: [] } : rights;
+  latest = await grantedRights(signal);
+  return session.isReadOnly ? { ...latest, writable: [] } : latest;
 }
 
 /** Only a cluster with a quorum tells roles. Without one, the last answer serves. @param {AbortSignal} signal */
@@ -32,6 +35,9 @@ async function grantedRights(signal) {
 
 /** @param {Rights} rights @param {Bytes} key */
 export const mayWrite = ({ writable }, key) => writable.some(({ from, to }) => from <= key && key < to);
+
+/** @param {Bytes} key */
+export const mayRead = (key) => latest.readable.some(({ from, to }) => from <= key && key < to);
 
 /** @param {AbortSignal} signal @returns {Promise<Rights>} */
 async function rightsByRoles(signal) {

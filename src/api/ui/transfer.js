@@ -37,6 +37,20 @@ export async function countKeys(ranges, signal, serializable = true) {
   return { keys, revision };
 }
 
+/** The pairs in a range, a few megabytes at a time. @param {KeyRange} keys @param {string} revision @param {AbortSignal} signal */
+export async function* pages({ from, to }, revision, signal) {
+  for (let [hasMore, limit] = [true, 10]; hasMore && from < to; ) {
+    const request = { ...rangeFields({ from, to }), revision, limit };
+    const { kvs = [], more = false } = await range(request, signal).catch(explainCompaction);
+    yield kvs;
+    let longest = 1;
+    for (const { key, value = "" } of kvs) {
+      [longest, from] = [Math.max(longest, key.length + value.length), `${atob(key)}\0`];
+    }
+    [hasMore, limit] = [more, Math.min(Math.ceil(PAGE_BYTES / longest), 4 * limit, MAX_PAGE_KEYS)];
+  }
+}
+
 /**
  * The file of an export, in parts. All pairs are of the revision at which they were counted.
  * @param {Bytes} prefix @param {KeyRange[]} ranges @param {{ keys: number, revision: string }} counted
@@ -47,21 +61,17 @@ export async function exported(prefix, ranges, { keys, revision }, report, signa
   if (keys > MAX_KEYS) throw tooLarge;
   const parts = [`{"header":{"revision":${revision}},"prefix":"${btoa(prefix)}","count":${keys},"kvs":[`];
   const end = "\n]}\n";
-  let [bytes, limit] = [parts[0].length + end.length, 10];
-  for (let { from, to } of ranges) {
-    for (let hasMore = true; hasMore && from < to; ) {
-      report(parts.length - 1, keys);
-      const { kvs = [], more = false } = await range({ ...rangeFields({ from, to }), revision, limit }, signal).catch(
-        explainCompaction,
-      );
-      let longest = 1;
-      for (const { key, value = "", lease } of kvs) {
+  let bytes = parts[0].length + end.length;
+  report(0, keys);
+  for (const one of ranges) {
+    for await (const pairs of pages(one, revision, signal)) {
+      for (const { key, value = "", lease } of pairs) {
         const line = `${parts.length > 1 ? "," : ""}\n{"key":"${key}","value":"${value}"${lease ? `,"lease":${lease}` : ""}}`;
         parts.push(line);
-        [bytes, longest, from] = [bytes + line.length, Math.max(longest, line.length), `${atob(key)}\0`];
+        bytes += line.length;
       }
       if (bytes > MAX_FILE_BYTES) throw tooLarge;
-      [hasMore, limit] = [more, Math.min(Math.ceil(PAGE_BYTES / longest), 4 * limit, MAX_PAGE_KEYS)];
+      report(parts.length - 1, keys);
     }
   }
   return { parts: [...parts, end], keys, revision };

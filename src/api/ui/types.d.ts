@@ -21,6 +21,7 @@ type KeyValue = {
   version?: string;
   lease?: string;
 };
+type Decoded = { yaml?: string; note?: string; is_secret?: boolean };
 type OperationResponse = {
   response_range?: { kvs?: KeyValue[] };
   response_delete_range?: { deleted?: string };
@@ -62,6 +63,7 @@ type Responses = {
   "auth/user/get": { roles?: string[] };
   "auth/user/list": { users?: string[] };
   "cluster/member/list": { members?: Member[] };
+  "console/decode": Decoded;
   "console/members": { members?: Survey };
   "console/quotas": { quotas?: QuotaUse[]; more?: string };
   "console/search": { keys?: string[]; next?: string; examined?: string };

@@ -3,33 +3,31 @@
 import { toArray, toHex, toText } from "./bytes.js";
 import { button, choice, download, fill, h, note } from "./dom.js";
 import { indent, isJson, JSON_TOKEN } from "./json.js";
-import { kubernetesFields } from "./protobuf.js";
 
-/** @typedef {import("./protobuf.js").Field} Field */
 /** @typedef {{ name: string, text: () => string, draw?: () => HTMLElement }} Form */
 
 /** Longer texts are shown on request, and without colours. */
 const SHORT_CHARACTERS = 100_000;
-/** The fields of an object, on all its levels together. */
-const MAX_FIELDS = 5000;
 
 /** The forms that a value has, the most readable first. @param {Bytes} value @returns {Form[]} */
 function formsOf(value) {
-  const [fields, text] = [kubernetesFields(value), toText(value)];
+  const text = toText(value);
   /** @type {Form[]} */
   const forms = [];
-  if (fields)
-    forms.push({ name: "Kubernetes", text: () => outline(fields), draw: () => h("div", "code", ...fieldTree(fields)) });
   if (text !== undefined && isJson(text))
     forms.push({ name: "JSON", text: () => indent(text), draw: () => coloured(indent(text)) });
   if (text !== undefined) forms.push({ name: "Text", text: () => text });
   return [...forms, { name: "Hex", text: () => hexDump(value) }];
 }
 
-/** @param {Bytes} value @param {{ name: string }} wanted The form that the user has chosen last. */
-export function valueView(value, wanted) {
+/**
+ * @param {Bytes} value @param {{ name: string }} wanted The form that the user has chosen last.
+ * @param {Decoded} [object] The value as a Kubernetes object.
+ */
+export function valueView(value, wanted, object = {}) {
   if (!value) return note("The value is empty.");
-  const [forms, body] = [formsOf(value), h("div")];
+  const [forms, body, { yaml }] = [formsOf(value), h("div"), object];
+  if (yaml) forms.unshift({ name: "YAML", text: () => yaml });
   const show = (/** @type {string} */ name) => {
     const form = forms.find((one) => one.name === name) ?? forms[0];
     wanted.name = name;
@@ -38,7 +36,13 @@ export function valueView(value, wanted) {
   const names = forms.map(({ name }) => name);
   const save = button("Download", () => download("value", [toArray(value)]));
   const tools = [choice(names, show, wanted.name), h("span", "grow"), save];
-  return h("div", "stack", h("div", "row", ...tools), body);
+  return h("div", "stack", h("div", "row", ...tools), flawOf(object), body);
+}
+
+/** @param {Decoded} object */
+export function flawOf({ yaml, note: reason }) {
+  const verdict = yaml ? "This is not the exact object" : "This object cannot be decoded";
+  return reason && h("p", "note warn", `${verdict}: ${reason}`);
 }
 
 /** Two values as texts, in the best form that shows their difference. @param {Bytes} old @param {Bytes} fresh @returns {[string, string]} */
@@ -81,28 +85,4 @@ function hexDump(value) {
     lines.push(`${at.toString(16).padStart(8, "0")}  ${toHex(bytes).padEnd(47)}  ${bytes.replace(/[^ -~]/g, ".")}`);
   }
   return lines.join("\n");
-}
-
-/** @param {Field[]} fields @returns {string} */
-function outline(fields, margin = "") {
-  const line = (/** @type {Field} */ { name, value = "", children }) =>
-    children
-      ? `${margin}${name}:\n${outline(children, `${margin}  `)}`
-      : `${margin}${name}: ${value.replaceAll("\n", `\n${margin}  `)}`;
-  return fields.map(line).join("\n");
-}
-
-/** @param {Field[]} all */
-function fieldTree(all) {
-  let [left, isCut] = [MAX_FIELDS, false];
-  /** @param {Field[]} fields @returns {HTMLElement[]} */
-  const draw = (fields) =>
-    fields.flatMap(({ name, value, children }) => {
-      isCut ||= left-- === 0;
-      if (isCut) return [];
-      const label = h("span", /^\d+$/.test(name) ? "muted" : "label", name);
-      if (!children) return h("div", "field", label, h("span", "", value));
-      return h("details", { open: name !== "managedFields" }, h("summary", "", label), ...draw(children));
-    });
-  return [...draw(all), isCut && note("Further fields are not shown.")];
 }

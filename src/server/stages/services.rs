@@ -170,6 +170,7 @@ impl Stages {
             removed_through: self.swept_through.clone(),
             max_txn_ops: config.limits.max_txn_ops,
             max_request_bytes: config.limits.max_request_bytes,
+            serves_ui: config.member.features.serves_ui,
             metrics: metrics.clone(),
             guard: guard.clone(),
         };

@@ -43,6 +43,7 @@ const READS: &[&str] = &[
     "Space",
     "Load",
     "Search",
+    "Decode",
     "PrefixQuotas",
     "MemberStatuses",
 ];

@@ -1,7 +1,7 @@
 //! Relays the console's JSON requests to the cluster as gRPC calls. The JSON has the format of etcd's JSON gateway.
 //!
 //! The cluster's own gateway is not used, because it may be disabled, and it rejects client certificates that identify
-//! a user. Only the calls that the console needs are relayed.
+//! a user. Only the calls that the console needs are relayed. Kubernetes objects are decoded here, because etcd cannot.
 
 use std::fmt::Display;
 use std::sync::LazyLock;
@@ -20,10 +20,11 @@ use tonic::{Code, Status};
 
 use super::search;
 use crate::api::front::encode_json;
-use crate::api::ui::{self, JSON};
+use crate::api::ui::{self, JSON, objects};
+use crate::base::long_work;
 use crate::net::client::{self, EtcdClient, StreamedCall, UnaryCall};
 use crate::wire::DESCRIPTORS;
-use crate::wire::console::SearchRequest;
+use crate::wire::console::{DecodeRequest, SearchRequest};
 use crate::wire::etcdserverpb::WatchRequest;
 
 /// The gateway path and gRPC path of the only call through which the console writes.
@@ -63,6 +64,7 @@ pub(super) async fn respond(
             Ok(lines) => return ui::response(StatusCode::OK, JSON, "").map(|_empty| lines),
             Err(status) => Err(status),
         },
+        ("/v3/console/decode", Ok(body)) => decode(&body.to_bytes()).await,
         (path, Ok(body)) if path == TXN.0 && !is_read_only => call(client, TXN.1, &body.to_bytes()).await,
         (path, Ok(_)) if path == TXN.0 => Err(Status::permission_denied("decklog ui runs with --read-only")),
         (path, Ok(body)) => read(client, path, &body.to_bytes()).await,
@@ -89,6 +91,13 @@ async fn call(client: &EtcdClient, rpc: &'static str, request: &[u8]) -> Result<
         reply => reply?,
     };
     to_json(&method, &reply)
+}
+
+async fn decode(request: &[u8]) -> Result<Value, Status> {
+    let method = method("/decklogconsole.Objects/Decode")?;
+    let request = Bytes::from(encode_json(&method.input(), request).map_err(invalid)?);
+    let request = DecodeRequest::decode(request).map_err(invalid)?;
+    long_work::read(move || to_json(&method, &objects::decode(&request).encode_to_vec())).await?
 }
 
 /// Converts the result of a call to an HTTP response. Every error has status 400, because the console reads the gRPC

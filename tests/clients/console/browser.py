@@ -4,6 +4,7 @@ import atexit
 import functools
 import shutil
 import unittest
+from pathlib import Path
 
 from members import until
 from selenium import webdriver
@@ -48,6 +49,12 @@ class PageTest(unittest.TestCase):
         self.driver.get("about:blank")
         log = self.driver.execute("getLog", {"type": "browser"})["value"]
         self.assertEqual([entry for entry in log if entry["source"] != "network"], [])
+
+    def allow_downloads(self) -> Path:
+        """Returns the folder in which the browser saves files."""
+        folder = self.machine.folder / "downloads"
+        self.driver.execute_cdp_cmd("Browser.setDownloadBehavior", {"behavior": "allow", "downloadPath": str(folder)})
+        return folder
 
     def texts(self, selector: str) -> list[str]:
         """The visible text of each match, with single spaces."""

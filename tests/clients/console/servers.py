@@ -62,6 +62,7 @@ class ConsoleMachine(Machine):
             "--service-cluster-ip-range=10.96.0.0/16",
         )
         url, headers = f"https://127.0.0.1:{port}", {"authorization": "Bearer secret"}
+        self.kubectl_flags = [f"--server={url}", "--token=secret", "--insecure-skip-tls-verify"]
         until("ready kube-apiserver", lambda: fetch(f"{url}/readyz", None, headers).status == 200)
 
         def send(method: str, path: str, body: object) -> Any:
@@ -71,3 +72,9 @@ class ConsoleMachine(Machine):
             return json.loads(answer.body)
 
         return send
+
+    def kubectl(self, arguments: list[str], folder: Path) -> subprocess.CompletedProcess[str]:
+        """Runs kubectl in a folder, against the server of `kubernetes`."""
+        own = ["--kubeconfig=/dev/null", f"--cache-dir={self.folder / 'kubectl'}", *self.kubectl_flags]
+        command = [f"{PEERS / 'bin/kubectl'}", *own, *arguments]
+        return subprocess.run(command, check=False, cwd=folder, capture_output=True, text=True)

@@ -25,9 +25,7 @@ def file_of(keys: list[str]) -> str:
 class Folders(PageTest):
     def setUp(self) -> None:
         super().setUp()
-        self.downloads = self.machine.folder / "downloads"
-        behaviour = {"behavior": "allow", "downloadPath": str(self.downloads)}
-        self.driver.execute_cdp_cmd("Browser.setDownloadBehavior", behaviour)
+        self.downloads = self.allow_downloads()
 
     def saved(self, report: str) -> Path:
         self.finish(report)
@@ -139,7 +137,7 @@ class Folders(PageTest):
         self.choose(member.ctl("get", "--prefix", "app/", "--write-out=json", "--limit=1"), "utf-16")
         self.see("incomplete: it is missing 2 keys", "dialog")
         self.type("[name=folder]", "/registry/")
-        self.see("app/a becomes /registry/app/a This bypasses the Kubernetes API server", "dialog")
+        self.see("app/a becomes /registry/app/a", "dialog")
         self.choose(member.ctl("get", "--prefix", "app/", "--write-out=json", "--keys-only"))
         self.see("No key in this file has a value", "dialog")
         self.find("[name=folder]").clear()
@@ -183,15 +181,50 @@ class Folders(PageTest):
         self.see("prod does not end with /, so this includes prefixes such as prod2/. 2 keys", "dialog")
         self.confirm("Cancel")
 
-    def test_a_deletion_warns_of_kubernetes_below_it(self) -> None:
+    def test_kubernetes_objects_are_not_deleted(self) -> None:
         member = self.machine.member()
-        member.put("/registry/pods/a", "")
-        self.driver.get(f"{member.page}#/keys")
-        self.click("/", ".node")
-        self.see_all(["/ Export Delete prefix"], ".folder-actions")
+        member.put_all([f"{folder}/a/{number:02}" for folder in ("copy", "sealed") for number in range(60)])
+        member.put_all(["/own/etcd/ranges/servicenodeports", "/own/etcd/example.com/toys/a", "/registry/other/a"])
+        member.put("copy/z", b"k8s\0")
+        revision = member.put("sealed/z", b"k8s:enc:aescbc:v1:one:")
+        for prefix in ("/", "/own/e", "/own/etcd/", "/own/etcd/example.com/", "copy/", "sealed/"):
+            self.driver.get(f"{member.page}#/keys?prefix={prefix}")
+            self.see_all([f"{prefix} Export Delete prefix"], ".folder-actions")
+            self.click("Delete prefix")
+            self.find("dialog .figure")
+            self.click("Delete", "dialog button")
+            self.see("belongs to Kubernetes. Use kubectl", "dialog")
+            self.confirm("Cancel")
+        self.assertEqual(member.put("last", ""), revision + 1)
+
+        self.driver.get(f"{member.page}#/keys?prefix=/registry/")
+        self.see_all(["/registry/ Export Delete prefix"], ".folder-actions")
         self.click("Delete prefix")
-        self.see("1 key This bypasses the Kubernetes API server", "dialog")
+        self.see("1 key", "dialog")
+        self.click("Delete", "dialog button")
+        self.finish("Deleted 1 key")
+
+    def test_kubernetes_objects_are_not_imported(self) -> None:
+        member = self.machine.member("--max-txn-ops=20")
+        member.put("/own/ranges/servicenodeports", "")
+        revision = member.put("copy", b"k8s\0")
+        plain = [{"key": encoded(f"/a/{number}/key")} for number in range(150)]
+        self.driver.get(f"{member.page}#/keys")
+        self.click("Import")
+        self.find("[name=overwrite]").click()
+        for key, value, named in [
+            ("/own/example.com/toys/a", "{}", "/own/"),
+            ("new", "k8s\0", "new"),
+            ("sealed", "k8s:enc:", "sealed"),
+            ("copy", "plain", "copy"),
+            ("/new/ranges/servicenodeports", "{}", "/new/ranges/servicenodeports"),
+        ]:
+            self.choose(json.dumps({"kvs": [*plain, {"key": encoded(key), "value": encoded(value)}]}))
+            self.see(f"becomes {key}", "dialog")
+            self.click("Import", "dialog button")
+            self.see(f"{named} belongs to Kubernetes. Use kubectl", "dialog")
         self.confirm("Cancel")
+        self.assertEqual(member.put("last", ""), revision + 1)
 
     def test_an_export_without_a_quorum_asks_first(self) -> None:
         own, other = self.machine.cluster("ab", "--enable-ui")
@@ -232,7 +265,11 @@ class Folders(PageTest):
         self.click("Import")
         self.choose(member.ctl("get", "--prefix", "a/", "--write-out=json"))
         self.see("200 keys", "dialog")
-        self.machine.kill(member.name)
+        self.driver.execute_script("delete window.release")
+        self.hold_second_request("request_put")
         self.click("Import", "dialog button")
-        self.see("Wrote 0 of 200 keys. The next 100 keys, starting at a/000, may have been written.", "dialog")
+        self.wait_until_held()
+        self.machine.kill(member.name)
+        self.driver.execute_script("release()")
+        self.see("existed. The next 100 keys, starting at a/100, may have been written.", "dialog")
         self.confirm("Cancel")

@@ -163,18 +163,6 @@ class KeysPage(PageTest):
         self.see_all(["a b", "a b\\x20", "a\\xc2\\xa0b"], ".node")
         self.see_all(["plain ⟨U+202E⟩desrever"], ".code")
 
-    def test_an_object_has_a_limit_on_all_levels(self) -> None:
-        def field(number: int, content: bytes) -> bytes:
-            """The length has three bytes, which protobuf allows for any length."""
-            size = len(content)
-            return bytes([number << 3 | 2, size & 127 | 128, size >> 7 & 127 | 128, size >> 14]) + content
-
-        wide = field(2, b"\x08\x01" * 200) * 200
-        self.member.put("wide", b"k8s\0" + field(1, field(2, b"Wide")) + field(2, wide))
-        self.open("wide")
-        self.see("Further fields are not shown.", ".code > .note")
-        self.assertLess(self.driver.execute_script("return document.querySelectorAll('.code *').length"), 20_000)
-
     def test_an_edit_keeps_all_other_bytes(self) -> None:
         for key, value in {"binary": bytes(range(256)), "windows": b"a\r\nb", "marked": b"\xef\xbb\xbf\na"}.items():
             self.member.put(key, value)

@@ -21,9 +21,9 @@ use crate::support::peers::{peer_or_skip, skip_on_this_machine};
 
 const NOBODY: u32 = 65534;
 /// The RPCs that a read-only copy allows. `Alarm` and `Txn` are included because their empty requests only read.
-const READS: &str = "Alarm AuthStatus Authenticate Check GetSize Hash HashKV Leader LeaseLeases LeaseTimeToLive List Load \
-                     MemberList MemberStatuses MoveStatus Observe PrefixQuotas Range RangeStream RoleGet RoleList \
-                     Search Space Status Txn UserGet UserList Watch";
+const READS: &str = "Alarm AuthStatus Authenticate Check Decode GetSize Hash HashKV Leader LeaseLeases LeaseTimeToLive \
+                     List Load MemberList MemberStatuses MoveStatus Observe PrefixQuotas Range RangeStream RoleGet \
+                     RoleList Search Space Status Txn UserGet UserList Watch";
 const WRITES: &str =
     "Campaign Compact DeleteRange LeaseGrant LeaseKeepAlive LeaseRevoke Lock Proclaim Put Resign Unlock";
 

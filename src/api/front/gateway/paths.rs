@@ -56,6 +56,7 @@ pub const PATHS: &[(&str, &str, &str)] = &[
 
 /// The gateway paths of Decklog's additional services, which etcd does not have.
 pub(super) const DECKLOG_PATHS: &[(&str, &str, &str)] = &[
+    ("console/decode", "decklogconsole.Objects", "Decode"),
     ("console/members", "decklogconsole.Overview", "MemberStatuses"),
     ("console/quotas", "decklogconsole.Quotas", "PrefixQuotas"),
     ("console/search", "decklogconsole.Names", "Search"),

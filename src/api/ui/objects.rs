@@ -1,0 +1,58 @@
+//! Formats stored Kubernetes objects as YAML for the console. The page sends the pairs that it has read, so this module
+//! never reads the store. A member and `decklog ui` both call it, off their async threads.
+
+use prost::Message;
+use serde_json::Value;
+
+use crate::kubernetes::{EncryptionKeys, Error, Object, to_yaml};
+use crate::wire::EncodedKeyValue;
+use crate::wire::console::decode_request::Form;
+use crate::wire::console::{DecodeRequest, DecodeResponse};
+
+/// Answers a request. If the object cannot be written in the requested form, the response has only the reason.
+pub(crate) fn decode(request: &DecodeRequest) -> DecodeResponse {
+    format(request).unwrap_or_else(|error| {
+        let note = match error {
+            // The usual message names a flag that the console lacks.
+            Error::Encrypted(key) => format!(
+                "it is encrypted with the key {key:?}; use kubectl, or a command with --encryption-provider-config"
+            ),
+            other => other.to_string(),
+        };
+        DecodeResponse { note, ..DecodeResponse::default() }
+    })
+}
+
+/// Returns the most memory that `decode` can need for a request of this size, within the limits in `kubernetes`.
+pub(crate) fn max_memory_bytes(request: &DecodeRequest) -> usize {
+    let [stored, live] =
+        [&request.pair, &request.live].map(|pair| pair.as_ref().map_or(0, Message::encoded_len));
+    // A map takes at least 2 bytes in the input and about 700 in memory. Anything else grows at most 40 times.
+    let tree = |bytes: usize| (bytes / 2).min(100_000) * 700 + bytes * 40;
+    let yaml = (stored * 256).min(32 << 20);
+    // The tree is copied before fields are removed, and a growing text has up to twice its length allocated.
+    2 * tree(stored) + tree(live) + 2 * yaml
+}
+
+fn format(request: &DecodeRequest) -> Result<DecodeResponse, Error> {
+    let object = object_of(request.pair.as_ref())?;
+    let yaml = match request.form() {
+        Form::Whole => to_yaml(object.tree()),
+        Form::Comparable => {
+            let mut tree = object.tree().clone();
+            if let Some(Value::Object(metadata)) = tree.get_mut("metadata") {
+                metadata.retain(|name, _| name != "managedFields" && name != "resourceVersion");
+            }
+            to_yaml(&tree)
+        }
+        Form::Creation => to_yaml(&object.to_creation()?),
+        Form::Replacement => to_yaml(&object.to_replacement(Some(&object_of(request.live.as_ref())?))?),
+    }?;
+    let note = object.flaw().map(Error::to_string).unwrap_or_default();
+    Ok(DecodeResponse { yaml, note, is_secret: object.built_in_kind() == Some("Secret") })
+}
+
+fn object_of(pair: Option<&EncodedKeyValue>) -> Result<Object, Error> {
+    let pair = pair.ok_or(Error::NoObject)?.decode().map_err(|error| Error::Damaged(error.to_string()))?;
+    Object::decode(&pair, &EncryptionKeys::default())?.ok_or(Error::NoObject)
+}
