@@ -113,6 +113,13 @@ impl Object {
         self.flaws.elsewhere.as_ref().or(self.flaws.in_status.as_ref())
     }
 
+    /// Returns the tree without the fields that change with every write, for diffs.
+    pub(crate) fn to_comparable(&self) -> Value {
+        let mut tree = self.tree.clone();
+        remove(&mut tree, "/metadata", &["managedFields", "resourceVersion"]);
+        tree
+    }
+
     pub(crate) fn kind(&self) -> &str {
         self.text("/kind")
     }
@@ -168,6 +175,25 @@ impl Object {
 /// Checks whether a value starts as only those of an API server do. Its JSON can only be recognized by the key.
 pub(crate) fn has_signature(value: &[u8]) -> bool {
     value.starts_with(PROTOBUF_PREFIX) || value.starts_with(encryption::PREFIX)
+}
+
+/// Returns the most memory that the tree of a stored value of this size can take. Anything but a map grows at most 40
+/// times.
+pub(crate) fn max_tree_bytes(stored_bytes: usize) -> usize {
+    (stored_bytes / 2).min(MAX_COLLECTIONS) * 700 + stored_bytes * 40
+}
+
+/// Returns the most memory that the YAML of a stored value of this size can take. A growing text has up to twice its
+/// length allocated.
+pub(crate) fn max_yaml_bytes(stored_bytes: usize) -> usize {
+    2 * (stored_bytes * 256).min(MAX_YAML_BYTES)
+}
+
+/// Removes fields from the map at a JSON pointer, if there is one.
+fn remove(tree: &mut Value, pointer: &str, names: &[&str]) {
+    if let Some(Value::Object(map)) = tree.pointer_mut(pointer) {
+        map.retain(|name, _| !names.contains(&name.as_str()));
+    }
 }
 
 /// Parses JSON within the limits of an object. serde_json limits its depth to 128.

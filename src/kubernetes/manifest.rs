@@ -6,7 +6,7 @@ mod definition;
 
 use serde_json::{Value, json};
 
-use super::{Error, Object};
+use super::{Error, Object, remove};
 
 /// The metadata that the API server assigns, or that belongs to a deletion. A manifest never has it.
 const ASSIGNED_METADATA: [&str; 8] = [
@@ -237,12 +237,5 @@ impl Patch {
         let operations = operations.to_string();
         let arguments = [target, &["--type=json", "--patch", &operations]].concat();
         Self { purpose, arguments: arguments.into_iter().map(str::to_owned).collect() }
-    }
-}
-
-/// Removes fields from the map at a JSON pointer, if there is one.
-fn remove(tree: &mut Value, pointer: &str, names: &[&str]) {
-    if let Some(Value::Object(map)) = tree.pointer_mut(pointer) {
-        map.retain(|name, _| !names.contains(&name.as_str()));
     }
 }

@@ -2,9 +2,8 @@
 //! never reads the store. A member and `decklog ui` both call it, off their async threads.
 
 use prost::Message;
-use serde_json::Value;
 
-use crate::kubernetes::{EncryptionKeys, Error, Object, to_yaml};
+use crate::kubernetes::{self, EncryptionKeys, Error, Object, to_yaml};
 use crate::wire::EncodedKeyValue;
 use crate::wire::console::decode_request::Form;
 use crate::wire::console::{DecodeRequest, DecodeResponse};
@@ -23,28 +22,21 @@ pub(crate) fn decode(request: &DecodeRequest) -> DecodeResponse {
     })
 }
 
-/// Returns the most memory that `decode` can need for a request of this size, within the limits in `kubernetes`.
+/// Returns the most memory that `decode` can need for a request of this size.
 pub(crate) fn max_memory_bytes(request: &DecodeRequest) -> usize {
     let [stored, live] =
         [&request.pair, &request.live].map(|pair| pair.as_ref().map_or(0, Message::encoded_len));
-    // A map takes at least 2 bytes in the input and about 700 in memory. Anything else grows at most 40 times.
-    let tree = |bytes: usize| (bytes / 2).min(100_000) * 700 + bytes * 40;
-    let yaml = (stored * 256).min(32 << 20);
-    // The tree is copied before fields are removed, and a growing text has up to twice its length allocated.
-    2 * tree(stored) + tree(live) + 2 * yaml
+    // The tree is copied before fields are removed.
+    2 * kubernetes::max_tree_bytes(stored)
+        + kubernetes::max_tree_bytes(live)
+        + kubernetes::max_yaml_bytes(stored)
 }
 
 fn format(request: &DecodeRequest) -> Result<DecodeResponse, Error> {
     let object = object_of(request.pair.as_ref())?;
     let yaml = match request.form() {
         Form::Whole => to_yaml(object.tree()),
-        Form::Comparable => {
-            let mut tree = object.tree().clone();
-            if let Some(Value::Object(metadata)) = tree.get_mut("metadata") {
-                metadata.retain(|name, _| name != "managedFields" && name != "resourceVersion");
-            }
-            to_yaml(&tree)
-        }
+        Form::Comparable => to_yaml(&object.to_comparable()),
         Form::Creation => to_yaml(&object.to_creation()?),
         Form::Replacement => to_yaml(&object.to_replacement(Some(&object_of(request.live.as_ref())?))?),
     }?;

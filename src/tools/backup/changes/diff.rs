@@ -86,15 +86,9 @@ impl Comparison<'_> {
 
 impl Version<'_> {
     fn tree(self) -> Value {
-        let Some(object) = self.object else {
-            let json = kubernetes::parse_json(self.bytes).ok();
-            return json.filter(|json| json.is_object() || json.is_array()).unwrap_or_else(|| self.text());
-        };
-        let mut tree = object.tree().clone();
-        if let Some(Value::Object(metadata)) = tree.get_mut("metadata") {
-            metadata.retain(|name, _| name != "managedFields" && name != "resourceVersion");
-        }
-        tree
+        let json =
+            || kubernetes::parse_json(self.bytes).ok().filter(|json| json.is_object() || json.is_array());
+        self.object.map(Object::to_comparable).or_else(json).unwrap_or_else(|| self.text())
     }
 
     fn text(self) -> Value {
