@@ -3,7 +3,7 @@
 //! The schema has no recursive message, which bounds the recursion here. Nothing is decompressed.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use jiff::Timestamp;
+use jiff::{SignedDuration, civil};
 use prost::DecodeError;
 use prost::encoding::{self, DecodeContext, WireType};
 use serde_json::{Map, Value, json};
@@ -187,9 +187,14 @@ fn time(encoded: &[u8], decimals: usize) -> Result<Value, Error> {
         return Ok(Value::Null);
     }
     let [seconds, nanoseconds] = fixed_fields(encoded)?;
-    let nanoseconds = i128::from(number_of(seconds)?) * 1_000_000_000 + i128::from(number_of(nanoseconds)?);
-    let time = Timestamp::from_nanosecond(nanoseconds).or(Err(damaged("a time is out of range")))?;
-    Ok(format!("{time:.decimals$}").into())
+    // jiff's `Timestamp` ends a day before 9999-12-31T23:59:59Z, which some programs use for "never".
+    let mut time = civil::datetime(1970, 1, 1, 0, 0, 0, 0);
+    for part in
+        [SignedDuration::from_secs(number_of(seconds)?), SignedDuration::from_nanos(number_of(nanoseconds)?)]
+    {
+        time = time.checked_add(part).map_err(|error| damaged(&error.to_string()))?;
+    }
+    Ok(format!("{time:.decimals$}Z").into())
 }
 
 /// Removes the first field from an encoded message, and returns its number and value.

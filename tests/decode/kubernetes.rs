@@ -116,6 +116,14 @@ fn only_a_flaw_in_the_status_allows_a_manifest() {
     assert_eq!(latin.to_replacement(None), Err(Error::InvalidText("data")));
 }
 
+#[test]
+fn the_last_time_that_go_accepts_is_decoded() {
+    let mut time = Vec::new();
+    prost::encoding::int64::encode(1, &253_402_300_799, &mut time);
+    let decoded = object(&stored("Pod", &[field(9, time)], &[]));
+    assert_eq!(decoded.tree()["metadata"]["deletionTimestamp"], "9999-12-31T23:59:59Z");
+}
+
 /// Kubernetes 1.24 and earlier wrote an empty `clusterName` into every object, and many are never written again.
 #[test]
 fn a_removed_field_is_ignored_only_if_it_is_empty() {

@@ -7,11 +7,12 @@ mod values;
 
 use std::fs;
 use std::io::Read;
+use std::path::PathBuf;
 use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::cluster::backup::{Backup, CommandResult, put};
+use crate::cluster::backup::{Backup, CommandResult, now, put};
 use crate::etcdctl::terminal::Terminal;
 use crate::follow::{Follower, empty_target};
 use crate::support::peers::peer_or_skip;
@@ -38,7 +39,29 @@ async fn lines(backup: &Backup, flags: &[&str]) -> String {
 
 async fn json_lines(backup: &Backup, flags: &[&str]) -> Vec<Value> {
     let result = changes(backup, &[flags, &["-w", "json"]].concat()).await;
-    result.succeeds_with(&[]).text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+    let lines = result
+        .succeeds_with(&[])
+        .text
+        .lines()
+        .filter(|line| !line.starts_with("Counted in timeline 1 from "));
+    lines.map(|line| serde_json::from_str(line).expect("JSON")).collect()
+}
+
+/// Returns the directories of the complete full backups, oldest first.
+fn full_backups(backup: &Backup) -> Vec<PathBuf> {
+    let entries = fs::read_dir(backup.path("timeline-1/base")).into_iter().flatten().flatten();
+    let mut directories: Vec<_> =
+        entries.map(|entry| entry.path()).filter(|path| path.join("manifest").exists()).collect();
+    directories.sort();
+    directories
+}
+
+/// Runs a follower until the backup has this many full backups, and then until it has saved a put.
+async fn follow(backup: &Backup, server: &Server, count: usize, (key, value): (&'static str, &'static str)) {
+    let follower = Follower::start(backup, &server.launch.client_url(), &[]).await;
+    until("the full backup is complete", async || full_backups(backup).len() >= count).await;
+    put(server, key, value).await;
+    follower.stop().await;
 }
 
 #[tokio::test]
@@ -100,6 +123,38 @@ async fn diffs_show_what_changed_in_a_namespace_and_who_changed_it() {
 }
 
 #[tokio::test]
+async fn a_damaged_full_backup_does_not_silently_hide_a_custom_prefix() {
+    let Some(etcd) = peer_or_skip("a_damaged_full_backup_does_not_silently_hide_a_custom_prefix", "etcd")
+    else {
+        return;
+    };
+    let (backup, server) = (empty_target(), Server::start(&etcd, &[]).await);
+    put(&server, "/custom/ranges/servicenodeports", "").await;
+    follow(&backup, &server, 1, ("/custom/pods/shop/a", "")).await;
+    changes(&backup, &["--namespace=shop"]).await.succeeds_with(&["created  /custom/pods/shop/a"]);
+    let part = full_backups(&backup)[0].join("000000");
+    fs::write(&part, "damaged").expect("written");
+    changes(&backup, &["--namespace=shop"]).await.fails_with(&["000000 is damaged"]);
+    fs::remove_file(&part).expect("removed");
+    changes(&backup, &["--namespace=shop"]).await.fails_with(&["000000 is missing"]);
+}
+
+/// A follower that was stopped can only record when it received the missed changes.
+#[tokio::test]
+async fn until_includes_changes_that_were_saved_late() {
+    let Some(etcd) = peer_or_skip("until_includes_changes_that_were_saved_late", "etcd") else { return };
+    let (backup, server) = (empty_target(), Server::start(&etcd, &[]).await);
+    follow(&backup, &server, 1, ("early", "")).await;
+    let since = now();
+    put(&server, "missed", "").await;
+    let until = now();
+    follow(&backup, &server, 1, ("late", "")).await;
+    changes(&backup, &["--since", &since, "--until", &until])
+        .await
+        .succeeds_with(&["(unsure)  revision 3  created  missed"]);
+}
+
+#[tokio::test]
 async fn plain_values_have_diffs_with_colour_on_a_terminal() {
     let backup = Backup::in_dir();
     let server = backup.serve(&[]).await;
@@ -113,6 +168,9 @@ async fn plain_values_have_diffs_with_colour_on_a_terminal() {
     put(&server, "json", r#"{"ttl": 30,"pg":{"max":2,"ssl":"on"}}"#).await;
     put(&server, "text", text("old")).await;
     put(&server, "text", text("\x1b[2J")).await;
+    put(&server, "list", r#"[{"name":"debug","on":false},{"name":"tls","on":true}]"#).await;
+    put(&server, "list", r#"[{"name":"tls","on":false},{"name":"debug","on":true}]"#).await;
+    put(&server, "list", r#"[{"name":"tls","on":false},{"name":"debug","on":false}]"#).await;
     put(&server, "bytes", vec![0, 255]).await;
     ctl(&backup, &server, &["get", "bytes", "k", "-w", "yaml"])
         .await
@@ -127,8 +185,10 @@ async fn plain_values_have_diffs_with_colour_on_a_terminal() {
     for expected in [
         "3  changed  json\n   pg:\n  -  max: 1\n  +  max: 2\n",
         "4  changed  json\n  -{\"ttl\":30,",
-        "6  changed  text\n   section:\n   ...\n     c\n     d\n  -  old\n  +  \\u{1b}[2J\n",
-        "8  deleted  bytes\n  -base64: AP8=\n",
+        "6  changed  text\n   section:\n   ...\n     b\n     c\n     d\n  -  old\n  +  \\u{1b}[2J\n",
+        "8  changed  list\n  -- name: debug\n  +- name: tls\n     \"on\": false\n  -- name: tls\n  +- name: debug\n",
+        "9  changed  list\n   - name: debug\n  -  \"on\": true\n  +  \"on\": false\n",
+        "11  deleted  bytes\n  -base64: AP8=\n",
     ] {
         assert!(output.contains(expected) && !output.contains('\x1b'), "{expected}: {output}");
     }
@@ -191,21 +251,11 @@ async fn previous_values_come_from_the_full_backups_of_etcd() {
     };
     let (backup, server) = (empty_target(), Server::start(&etcd, &[]).await);
     put(&server, "key", "in the first full backup").await;
-    let follow = async |full_backups: usize, value: &'static str| {
-        let follower = Follower::start(&backup, &server.launch.client_url(), &[]).await;
-        until("a full backup is complete", async || {
-            let directories = fs::read_dir(backup.path("timeline-1/base")).into_iter().flatten().flatten();
-            directories.filter(|directory| directory.path().join("manifest").exists()).count() == full_backups
-        })
-        .await;
-        put(&server, "key", value).await;
-        follower.stop().await;
-    };
-    follow(1, "before the gap").await;
+    follow(&backup, &server, 1, ("key", "before the gap")).await;
     put(&server, "key", "lost").await;
     let revision = put(&server, "key", "in the gap").await.to_string();
     ctl(&backup, &server, &["compaction", &revision]).await.succeeds_with(&[]);
-    follow(2, "after the gap").await;
+    follow(&backup, &server, 2, ("key", "after the gap")).await;
 
     let first =
         "3  changed  key\n  -in the first full backup\n  +before the gap\nGAP: changes may be missing here\n";
@@ -213,12 +263,7 @@ async fn previous_values_come_from_the_full_backups_of_etcd() {
         lines(&backup, &["--diff"]).await,
         format!("{first}6  changed  key\n  -in the gap\n  +after the gap\n")
     );
-    let newest = fs::read_dir(backup.path("timeline-1/base"))
-        .expect("listed")
-        .flatten()
-        .map(|entry| entry.path())
-        .max();
-    fs::remove_dir_all(newest.expect("a full backup")).expect("removed");
+    fs::remove_dir_all(&full_backups(&backup)[1]).expect("removed");
     let unknown = "6  changed  key\n  (the previous value is not in the backup)\n";
     assert_eq!(lines(&backup, &["--diff"]).await, format!("{first}{unknown}"));
 }

@@ -66,7 +66,8 @@ struct Search<'a> {
     filter: &'a ChangeFilter,
     keys: EncryptionKeys,
     has_matches: bool,
-    defective_objects: usize,
+    /// The messages of the defective objects, each of which is reported once.
+    defects: BTreeSet<String>,
     /// Why intact objects could not be read with the given backup keys. Each reason is reported once.
     key_mismatches: BTreeSet<String>,
     /// The number of changes whose diff is incomplete, and a description of the first.
@@ -84,7 +85,7 @@ pub(super) fn run(backup: &OpenBackup, filter: &ChangeFilter) -> Result<(), Erro
         filter,
         keys,
         has_matches: false,
-        defective_objects: 0,
+        defects: BTreeSet::new(),
         key_mismatches,
         incomplete: None,
     };
@@ -94,12 +95,14 @@ pub(super) fn run(backup: &OpenBackup, filter: &ChangeFilter) -> Result<(), Erro
         }
         ranges.push(search.show(timeline, &Scan::new(&backup.archive, timeline, period)?)?);
     }
-    fail_on_faults(search.defective_objects)?;
+    fail_on_faults(search.defects.len())?;
     if !search.key_mismatches.is_empty() {
         return Err(Error::Reported);
     }
     if !search.has_matches {
         terminal::print_stderr(&format!("No matching changes in {}", ranges.join("; or in ")));
+    } else if filter.summary {
+        terminal::print_stderr(&format!("Counted in {}", ranges.join("; and in ")));
     }
     search.incomplete.map_or(Ok(()), |(count, first)| Err(Error::ChangesNotShown(count, first)))
 }
@@ -123,11 +126,9 @@ impl ChangeFilter {
             || self.namespace.as_ref().is_some_and(is_inside)
     }
 
-    /// Makes the first pass over the log, if the flags need one. Returns the Kubernetes roots, and the keys whose values
-    /// the main pass must keep from its start.
-    fn prepare(&self, scan: &Scan<'_>) -> Result<(Roots, KeySet), Error> {
-        let mut roots =
-            if self.namespace.is_some() { scan.initial_roots()?.with_usual() } else { Roots::default() };
+    /// Makes the first pass over the log, if the flags need one. Returns `roots` with those that it found, and the
+    /// keys whose values the main pass must keep from its start.
+    fn prepare(&self, scan: &Scan<'_>, mut roots: Roots) -> Result<(Roots, KeySet), Error> {
         let mut is_selected = |key: &[u8]| {
             roots.learn(key);
             self.selects(key, &roots)
@@ -170,7 +171,11 @@ impl Search<'_> {
     /// Prints the matching changes of one timeline. Returns a description of the searched range.
     fn show(&mut self, &Timeline { number, .. }: &Timeline, scan: &Scan<'_>) -> Result<String, Error> {
         let filter = self.filter;
-        let (roots, wanted) = filter.prepare(scan)?;
+        let roots = match filter.namespace {
+            Some(_) => scan.initial_roots(&mut |defect| scan.progress.suspend(|| self.report(defect)))?,
+            None => Roots::default(),
+        };
+        let (roots, wanted) = filter.prepare(scan, roots.with_usual())?;
         let listed = filter.summary.then(|| wanted.clone());
         let is_selected = |key: &[u8]| {
             listed.as_ref().map_or_else(|| filter.selects(key, &roots), |keys| keys.contains(key))
@@ -224,7 +229,7 @@ impl Search<'_> {
             _ => "changed",
         };
         let (revision, writer) = (change.stored.at.main.0, detail.and_then(Detail::writer));
-        let diff = detail.filter(|_| self.filter.diff).map(|detail| self.diff(change.key, detail));
+        let diff = detail.map(|detail| self.diff(change.key, detail));
         let mut text = format!("revision {revision}  {kind}  {}", escape_bytes(change.key));
         text.extend(writer.map(|writer| format!("  by {}", escape_bytes(writer.as_bytes()))));
         if let Some((note, lines)) = &diff {
@@ -233,19 +238,17 @@ impl Search<'_> {
         }
         self.filter.line(at, &text, || {
             let mut fields = key_fields(json!({ "kind": kind, "revision": revision }), change.key);
-            if detail.is_some() {
-                fields["writer"] = json!(writer);
-            }
             if let Some((note, lines)) = diff {
-                (fields["note"], fields["diff"]) = (json!(note), json!(lines));
+                (fields["writer"], fields["note"]) = (json!(writer), json!(note));
+                fields["diff"] = json!(self.filter.diff.then_some(lines));
             }
             fields
         })
     }
 
-    /// Returns the lines of a change's diff, and a note if they do not show the whole change.
+    /// Returns a note if a change is not fully known, and with `--diff`, its lines.
     fn diff(&mut self, key: &[u8], detail: &Detail) -> (Option<String>, Vec<String>) {
-        let lines = match detail.comparison() {
+        let lines = match detail.comparison().filter(|_| self.filter.diff) {
             Some(values) if values.has_secret(key) && !self.filter.show_secrets => {
                 values.lines_without_values()
             }
@@ -256,7 +259,7 @@ impl Search<'_> {
         // Most users neither have nor need the keys of Secrets, whose values are hidden anyway.
         let is_expected =
             matches!(problem, Some(kubernetes::Error::Encrypted(_) | kubernetes::Error::UnknownProvider(_)));
-        if let Some(problem) = problem.filter(|_| !is_expected) {
+        if let Some(problem) = problem.filter(|_| self.filter.diff && !is_expected) {
             self.incomplete.get_or_insert_with(|| (0, format!("{}: {problem}", escape_bytes(key)))).0 += 1;
         }
         let unknown =
@@ -288,10 +291,10 @@ impl Search<'_> {
                     ));
                 }
             }
-            _ => {
-                terminal::print_stderr(&format!("Warning: {error}"));
-                self.defective_objects += 1;
+            _ if self.defects.insert(error.to_string()) => {
+                terminal::print_stderr(&format!("Warning: {error}"))
             }
+            _ => {}
         }
     }
 }

@@ -236,8 +236,11 @@ impl GetFlags {
 
     pub(super) async fn run(self, context: &Context, encryption: &EncryptionArguments) -> CtlResult {
         let is_yaml = context.printer.format == OutputFormat::Yaml;
-        if is_yaml && context.printer.hex {
-            return Err(conflicting_flags("hex", "write-out=yaml"));
+        if is_yaml && (context.printer.hex || self.keys_only) {
+            return Err(conflicting_flags(
+                if self.keys_only { "keys-only" } else { "hex" },
+                "write-out=yaml",
+            ));
         }
         if !is_yaml && encryption.is_given() {
             return Err(Exit::usage("--encryption-provider-config is only for `--write-out=yaml`"));

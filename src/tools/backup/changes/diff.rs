@@ -13,7 +13,7 @@ use crate::kubernetes::{self, Object, paths};
 /// After this time, a diff of very different texts is completed with more lines than necessary.
 const SEARCH_TIME: Duration = Duration::from_secs(1);
 /// The number of unchanged lines shown around a change.
-const CONTEXT_LINES: usize = 2;
+const CONTEXT_LINES: usize = 3;
 /// The fields that identify an item in a list. They are shown although they are unchanged.
 const ITEM_NAMES: [&str; 2] = ["name", "type"];
 /// The name and value of an entry that stands for the unchanged entries of a map, and that entry in YAML.
@@ -74,7 +74,7 @@ impl Comparison<'_> {
             if old != new {
                 remove_common_parts(old, new);
             } else if before.object.is_none() && before.bytes != after.bytes {
-                // Only the formatting of the JSON differs, or digits that its parser drops.
+                // Only the formatting of the JSON differs.
                 return [Some(before.text()), Some(after.text())];
             } else {
                 return [None, None];
@@ -86,8 +86,13 @@ impl Comparison<'_> {
 
 impl Version<'_> {
     fn tree(self) -> Value {
-        let json =
-            || kubernetes::parse_json(self.bytes).ok().filter(|json| json.is_object() || json.is_array());
+        // The parser would round a number with more digits than 64 bits hold, and so might hide its change.
+        let is_exact = || self.bytes.split(|byte| !byte.is_ascii_digit()).all(|digits| digits.len() < 20);
+        let json = || {
+            kubernetes::parse_json(self.bytes)
+                .ok()
+                .filter(|json| (json.is_object() || json.is_array()) && is_exact())
+        };
         self.object.map(Object::to_comparable).or_else(json).unwrap_or_else(|| self.text())
     }
 
@@ -126,25 +131,27 @@ fn remove_common_parts(old: &mut Value, new: &mut Value) {
                 }
             }
         }
-        // Items are paired by their position, which is right unless some were inserted or removed. Otherwise, the
-        // diff of their lines aligns them.
-        (Value::Array(old), Value::Array(new))
-            if old.len() == new.len() && old.iter().all(Value::is_object) =>
-        {
-            let pairs = std::mem::take(old).into_iter().zip(std::mem::take(new));
-            for (mut before, mut after) in pairs.filter(|(before, after)| before != after) {
-                let names = ITEM_NAMES
-                    .map(|name| Some((name, before.get(name).filter(|id| **id == after[name])?.clone())));
+        // Pairing unrelated items would hide the values that they happen to share, so other lists stay whole.
+        (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
+            let ids = old.iter().zip(&*new).map(|(before, after)| common_id(before, after));
+            let Some(ids) = ids.collect::<Option<Vec<_>>>() else { return };
+            let pairs = std::mem::take(old).into_iter().zip(std::mem::take(new)).zip(ids);
+            for ((mut before, mut after), (name, id)) in pairs.filter(|((before, after), _)| before != after)
+            {
                 remove_common_parts(&mut before, &mut after);
-                for (name, id) in names.into_iter().flatten().filter(|(_, id)| id.is_string()) {
-                    (before[name], after[name]) = (id.clone(), id);
-                }
+                (before[name], after[name]) = (id.clone(), id);
                 old.push(before);
                 new.push(after);
             }
         }
         _ => {}
     }
+}
+
+/// Returns the field and value that show two list items to be versions of the same one.
+fn common_id(before: &Value, after: &Value) -> Option<(&'static str, Value)> {
+    let name = ITEM_NAMES.into_iter().find(|name| before[name].is_string())?;
+    (before[name] == after[name]).then(|| (name, before[name].clone()))
 }
 
 fn diff(trees: [Option<Value>; 2]) -> Result<Vec<String>, kubernetes::Error> {

@@ -79,11 +79,14 @@ impl<'a> Scan<'a> {
         Ok(Self { archive, timeline, period, start, segments, progress })
     }
 
-    /// Returns the Kubernetes roots in the scan's first full backup. A defect there is reported by the main pass.
-    pub fn initial_roots(&self) -> Result<Roots, Error> {
+    /// Returns the Kubernetes roots in the scan's first full backup. Reports the defects that may have hidden one.
+    pub fn initial_roots(&self, report: &mut dyn FnMut(&backup::Error)) -> Result<Roots, Error> {
         let mut roots = Roots::default();
-        if let Some(full_backup) = self.start.or(full_backups(self.timeline).next()) {
-            self.read_full_backup(full_backup, &mut |key, _| roots.learn(key))?;
+        match self.start.or(full_backups(self.timeline).next()) {
+            Some(first) => {
+                self.read_full_backup(first, &mut |key, _| roots.learn(key))?.iter().for_each(report)
+            }
+            None => self.timeline.defects.iter().for_each(report),
         }
         Ok(roots)
     }
@@ -117,7 +120,8 @@ impl<'a> Scan<'a> {
     /// Passes everything from the start of the scan to `visit`. Returns a description of the searched range.
     pub fn walk(&self, visit: &mut dyn FnMut(Item<'_>) -> Result<(), Error>) -> Result<String, Error> {
         self.progress.reset();
-        self.start.map(Item::FullBackup).into_iter().try_for_each(&mut *visit)?;
+        // Whether the last reliable timestamp is after the period.
+        let mut is_late = false;
         let mut previous = self.start.map(|full_backup| full_backup.number);
         // The searched range begins at the last restore point before the period, or else where the first segment does.
         let (mut first, mut last) = (self.start.map(|full_backup| full_backup.header.end), None);
@@ -139,13 +143,31 @@ impl<'a> Scan<'a> {
             {
                 visit(Item::Gap)?;
             }
-            entries.iter().try_for_each(|entry| self.visit_entry(&segment, entry, visit))?;
+            let before = full_backups(self.timeline).find(|full_backup| full_backup.number + 1 == number);
+            before
+                .filter(|_| !segment.starts_run())
+                .map(Item::FullBackup)
+                .into_iter()
+                .try_for_each(&mut *visit)?;
+            for entry in &entries {
+                let stamp = Stamp {
+                    time: entry.0.time,
+                    is_reliable: segment.header.times.is_reliable(entry.0.index),
+                };
+                // A change with an unreliable timestamp may have happened right after the last reliable one.
+                is_late = stamp.time > self.period.1 && (stamp.is_reliable || is_late);
+                visit_entry(
+                    &segment,
+                    entry,
+                    (stamp.time >= self.period.0 && !is_late).then_some(stamp),
+                    visit,
+                )?;
+            }
             visit(Item::SegmentEnd)?;
+            is_late = segment.last_reliable().is_some_and(|point| point.time > self.period.1);
             if self.is_past_period(&segment) {
                 break;
             }
-            let taken_here = full_backups(self.timeline).find(|full_backup| full_backup.number == number);
-            taken_here.map(Item::FullBackup).into_iter().try_for_each(&mut *visit)?;
         }
         let range = first.map(|first| {
             format!(
@@ -162,37 +184,6 @@ impl<'a> Scan<'a> {
         let is_late = |point: RestorePoint| point.time > self.period.1.saturating_add(CLOCK_TOLERANCE);
         segment.last_reliable().is_some_and(is_late)
             && self.timeline.head.as_ref().is_some_and(|head| head.header.times.clock_regressions.is_empty())
-    }
-
-    fn visit_entry(
-        &self,
-        segment: &Segment,
-        entry: &(RestorePoint, Bytes),
-        visit: &mut dyn FnMut(Item<'_>) -> Result<(), Error>,
-    ) -> Result<(), Error> {
-        let ((after, mut effects), mut rows) = (entry.clone(), Vec::new());
-        let damaged = |reason| backup::Error::damaged(&segment.name(), reason);
-        let stamp = (self.period.0..=self.period.1)
-            .contains(&after.time)
-            .then(|| Stamp { time: after.time, is_reliable: segment.header.times.is_reliable(after.index) });
-        while !effects.is_empty() {
-            match records::take_effect(&mut effects).map_err(damaged)? {
-                Effect::Row(row) => rows.extend((row.table == Table::Auth).then_some(row)),
-                Effect::Change(stored) => {
-                    let pair = PairView::decode(&stored.pair)
-                        .or(Err("a key-value pair is invalid"))
-                        .map_err(damaged)?;
-                    let is_creation = !stored.tombstone && pair.version == 1;
-                    visit(Item::Key(KeyChange { key: pair.key, is_creation, stored: &stored, stamp }))?;
-                }
-            }
-        }
-        match stamp {
-            Some(stamp) if !rows.is_empty() => {
-                visit(Item::Users { rows: &rows, before: records::point_before(entry), stamp })
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Passes the key and the encoding of each pair in a full backup to `on_pair`. Returns the defect that stopped it.
@@ -249,6 +240,34 @@ impl PreviousValues {
             true => self.values.insert(change.key.into(), copy_pair(change.stored)),
             false => self.values.remove(change.key),
         }
+    }
+}
+
+/// Passes the changes of one entry to `visit`. `stamp` is `None` if the entry is outside the period.
+fn visit_entry(
+    segment: &Segment,
+    entry: &(RestorePoint, Bytes),
+    stamp: Option<Stamp>,
+    visit: &mut dyn FnMut(Item<'_>) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let (mut effects, mut rows) = (entry.1.clone(), Vec::new());
+    let damaged = |reason| backup::Error::damaged(&segment.name(), reason);
+    while !effects.is_empty() {
+        match records::take_effect(&mut effects).map_err(damaged)? {
+            Effect::Row(row) => rows.extend((row.table == Table::Auth).then_some(row)),
+            Effect::Change(stored) => {
+                let pair =
+                    PairView::decode(&stored.pair).or(Err("a key-value pair is invalid")).map_err(damaged)?;
+                let is_creation = !stored.tombstone && pair.version == 1;
+                visit(Item::Key(KeyChange { key: pair.key, is_creation, stored: &stored, stamp }))?;
+            }
+        }
+    }
+    match stamp {
+        Some(stamp) if !rows.is_empty() => {
+            visit(Item::Users { rows: &rows, before: records::point_before(entry), stamp })
+        }
+        _ => Ok(()),
     }
 }
 

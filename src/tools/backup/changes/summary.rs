@@ -14,7 +14,8 @@ use crate::tools::table;
 
 /// The number of keys in each of the two lists.
 const ROWS: usize = 20;
-/// When this many keys are counted, the less active ones are forgotten. A day of Events has millions of keys.
+/// When this many keys are counted, the less active ones are forgotten, because a day of Events has millions. The list
+/// may then miss a key that is written rarely, but often enough in total.
 const MAX_KEYS: usize = 200_000;
 const MAX_WRITERS: usize = 5;
 const RANKINGS: [(&str, Measure); 2] = [("writes", |total| total.writes), ("bytes", |total| total.bytes)];
