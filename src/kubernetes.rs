@@ -56,8 +56,8 @@ pub enum Error {
         "replacing a PersistentVolume could erase its storage; change the live one with kubectl edit instead"
     )]
     ReplacesVolume,
-    #[error("the namespace was terminating, so its objects may be missing; choose an earlier restore point")]
-    TerminatingNamespace,
+    #[error("it was terminating, so its objects may be missing; choose an earlier restore point")]
+    DeletingContents,
 }
 
 /// A decoded Kubernetes object.

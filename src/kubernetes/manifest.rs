@@ -27,6 +27,9 @@ const BINDING_ANNOTATIONS: [&str; 5] = [
     "volume.kubernetes.io/selected-node",
     "volume.kubernetes.io/storage-provisioner",
 ];
+/// kubectl would set this annotation to the whole manifest. The user's next `kubectl apply` would then remove every field
+/// that their own file lacks, such as a Secret's data or a replica count.
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 const JOB_UID_LABELS: [&str; 2] = ["batch.kubernetes.io/controller-uid", "controller-uid"];
 
 /// The position of an object in a file of manifests. Each stage may need the earlier ones.
@@ -46,8 +49,8 @@ pub(crate) enum Stage {
     Admission,
 }
 
-/// A `kubectl patch` that completes a restore. It starts with tests, so it fails instead of changing a live object that
-/// is in use.
+/// A `kubectl patch` that completes a restore. It starts with tests, so it fails unless the live object is in the state
+/// that the patch repairs.
 pub(crate) struct Patch {
     pub purpose: &'static str,
     pub arguments: Vec<String>,
@@ -99,11 +102,34 @@ impl Object {
             }
             ("Job", _) if self.list("/status/conditions").iter().any(has_ended) => Some("finished"),
             ("Pod", _) if matches!(self.text("/status/phase"), "Succeeded" | "Failed") => Some("finished"),
+            // A new VolumeSnapshot would copy today's disk under the old name.
+            ("", _)
+                if has("/spec/source/persistentVolumeClaimName")
+                    && has("/status/boundVolumeSnapshotContentName") =>
+            {
+                Some("finished")
+            }
             // A controller would recreate these without their data. A pod refuses an ephemeral claim of another pod.
             ("ConfigMap" | "Secret", _) => None,
             ("PersistentVolumeClaim", _) if controller.is_none_or(|owner| owner["kind"] != "Pod") => None,
             _ => controller.map(|_| "managed by a controller"),
         }
+    }
+
+    /// Checks whether this is a Namespace or CRD that Kubernetes has begun to empty.
+    pub(crate) fn is_deleting_contents(&self) -> bool {
+        self.is_terminating() && matches!(self.stage(), Stage::Definition | Stage::Namespace)
+    }
+
+    /// Returns the path of a policy that could erase storage after a restore. A manifest has `Retain` there.
+    /// Kubernetes releases a volume whose claim has another UID, and an old replica count may scale a StatefulSet down.
+    pub(crate) fn erasing_policy(&self) -> Option<&'static str> {
+        let pointer = match self.built_in_kind()? {
+            "PersistentVolume" => "/spec/persistentVolumeReclaimPolicy",
+            "StatefulSet" => "/spec/persistentVolumeClaimRetentionPolicy/whenScaled",
+            _ => return None,
+        };
+        matches!(self.text(pointer), "Delete" | "Recycle").then_some(pointer)
     }
 
     /// Returns the manifest with which `kubectl create` brings the deleted object back.
@@ -126,12 +152,7 @@ impl Object {
                 remove(&mut tree, "/spec/template/metadata/labels", &JOB_UID_LABELS);
             }
             "PersistentVolumeClaim" => remove(&mut tree, "/metadata/annotations", &BINDING_ANNOTATIONS),
-            // Kubernetes releases a volume whose claim has another UID, and erases it unless the policy is `Retain`.
-            "PersistentVolume" => {
-                remove(&mut tree, "/spec/claimRef", &["resourceVersion", "uid"]);
-                let spec = tree.get_mut("spec").and_then(Value::as_object_mut).ok_or(Error::NoObject)?;
-                spec.insert("persistentVolumeReclaimPolicy".to_owned(), "Retain".into());
-            }
+            "PersistentVolume" => remove(&mut tree, "/spec/claimRef", &["resourceVersion", "uid"]),
             "Pod" => remove(&mut tree, "/spec", &["ephemeralContainers"]),
             "Secret" if self.tree["type"] == "kubernetes.io/service-account-token" => {
                 remove(&mut tree, "", &["data"]);
@@ -169,12 +190,33 @@ impl Object {
         Ok(tree)
     }
 
-    /// Returns the patch that lets a recreated claim bind its old volume, which still refers to the old claim's UID.
-    pub(crate) fn volume_patch(&self) -> Option<Patch> {
-        let volume = self.text("/spec/volumeName");
-        if self.built_in_kind() != Some("PersistentVolumeClaim") || volume.is_empty() {
-            return None;
+    /// Returns the patch that binds a recreated claim or volume to its old partner.
+    pub(crate) fn binding_patch(&self) -> Option<Patch> {
+        match self.built_in_kind()? {
+            "PersistentVolumeClaim" => self.volume_patch(),
+            "PersistentVolume" => self.claim_patch(),
+            _ => None,
         }
+    }
+
+    /// A claim that has outlived its volume stays `Lost` while it counts as completely bound.
+    fn claim_patch(&self) -> Option<Patch> {
+        let operations = json!([
+            { "op": "test", "path": "/status/phase", "value": "Lost" },
+            { "op": "test", "path": "/spec/volumeName", "value": self.text("/metadata/name") },
+            { "op": "remove", "path": "/metadata/annotations/pv.kubernetes.io~1bind-completed" },
+        ]);
+        let claim = format!("persistentvolumeclaim/{}", self.text("/spec/claimRef/name"));
+        let namespace = format!("--namespace={}", self.text("/spec/claimRef/namespace"));
+        let purpose =
+            "Bind the volumes to claims that have outlived them. This fails for a claim that is not lost.";
+        (self.text("/status/phase") == "Bound")
+            .then(|| Patch::new(purpose, &[&claim, &namespace], &operations))
+    }
+
+    /// A volume that has outlived its claim still refers to that claim's UID.
+    fn volume_patch(&self) -> Option<Patch> {
+        let volume = Some(self.text("/spec/volumeName")).filter(|name| !name.is_empty())?;
         // Removing the UID from a bound volume would make its claim `Lost`.
         let operations = json!([
             { "op": "test", "path": "/status/phase", "value": "Released" },
@@ -207,8 +249,8 @@ impl Object {
                 ]
             })
             .collect();
-        let purpose = "Restore the settings of the default account, unless it has its own. Then delete the pods that \
-                       started without them.";
+        let purpose = "Restore the settings of the default account, unless it has its own. Then restart the workloads \
+                       that started without them.";
         let target = ["serviceaccount/default", &format!("--namespace={}", self.text("/metadata/namespace"))];
         (!operations.is_empty()).then(|| Patch::new(purpose, &target, &operations.into()))
     }
@@ -217,17 +259,20 @@ impl Object {
         if let Some(flaw) = &self.flaws.elsewhere {
             return Err(flaw.clone());
         }
+        if self.is_deleting_contents() {
+            return Err(Error::DeletingContents);
+        }
         let mut tree = self.tree.clone();
-        match self.built_in_kind() {
-            Some("Namespace") if self.is_terminating() => return Err(Error::TerminatingNamespace),
-            Some("CustomResourceDefinition") => definition::convert_to_v1(&mut tree),
-            _ => {}
+        definition::convert_to_v1(&mut tree);
+        if let Some(policy) = self.erasing_policy().and_then(|pointer| tree.pointer_mut(pointer)) {
+            *policy = "Retain".into();
         }
         // A custom resource without a status subresource keeps its status as ordinary data.
         if self.built_in_kind().is_some() {
             remove(&mut tree, "", &["status"]);
         }
         remove(&mut tree, "/metadata", &ASSIGNED_METADATA);
+        remove(&mut tree, "/metadata/annotations", &[LAST_APPLIED]);
         Ok(tree)
     }
 }

@@ -21,13 +21,6 @@ const USUAL_ROOTS: [&[u8]; 3] = [b"/registry", b"/kubernetes.io", b"/openshift.i
 #[derive(Clone, Default)]
 pub(crate) struct Roots(BTreeSet<Vec<u8>>);
 
-/// The key of a Namespace or of an object in one.
-pub(crate) struct NamespacedKey<'k> {
-    /// The object's resource, such as `namespaces` or `pods`. For a custom resource, it is the group.
-    pub resource: &'k [u8],
-    pub namespace: &'k [u8],
-}
-
 impl Roots {
     pub fn only(root: &[u8]) -> Self {
         Self([root.strip_suffix(b"/").unwrap_or(root).to_vec()].into())
@@ -52,8 +45,9 @@ impl Roots {
         self.paths(key).next().is_some()
     }
 
-    /// Parses the key of a Namespace or of an object in one. Returns `None` for other keys.
-    pub fn parse<'k>(&self, key: &'k [u8]) -> Option<NamespacedKey<'k>> {
+    /// Returns the resource, such as `pods`, if `key` is that of an object in this namespace. It is `namespaces` for the
+    /// Namespace itself, and the group for a custom resource.
+    pub fn resource_in<'k>(&self, name: &str, key: &'k [u8]) -> Option<&'k [u8]> {
         self.paths(key).find_map(|path| {
             let parts: Vec<&[u8]> = path.splitn(5, |byte| *byte == b'/').collect();
             let (resource, namespace) = match parts[..] {
@@ -65,7 +59,7 @@ impl Roots {
                 [group, _, namespace, _] if group.contains(&b'.') => (group, namespace),
                 _ => return None,
             };
-            Some(NamespacedKey { resource, namespace })
+            (namespace == name.as_bytes()).then_some(resource)
         })
     }
 

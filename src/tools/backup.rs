@@ -191,10 +191,10 @@ enum Error {
     )]
     DeletedEarlier { what: String, revision: i64 },
     #[error(
-        "the namespace has been terminating since {since}, so objects may be missing at that restore point; try \
+        "{key} has been terminating since {since}, so objects may be missing at that restore point; try \
          --revision {revision}, or an older snapshot"
     )]
-    WasTerminating { since: String, revision: i64 },
+    WasTerminating { key: String, since: String, revision: i64 },
     #[error("several API servers have used this store; choose one with --etcd-prefix: {0}")]
     SeveralRoots(String),
     #[error(
@@ -202,6 +202,8 @@ enum Error {
          Nothing was written. Restore it through kubectl:\n{command}"
     )]
     KubernetesObject { key: String, command: String },
+    #[error("--overwrite would write the latest state in the backup; choose --revision or --time")]
+    NoRestorePoint,
     #[error("objects that could not be written whole: {0}")]
     ObjectsNotWritten(usize),
     #[error("all selected objects were left out; to include one, name its key with --only")]

@@ -118,8 +118,7 @@ impl ChangeFilter {
 
     fn selects(&self, key: &[u8], roots: &Roots) -> bool {
         let is_inside = |name: &String| {
-            let path = roots.parse(key).filter(|path| path.namespace == name.as_bytes());
-            path.is_some_and(|path| !matches!(path.resource, b"events" | b"leases"))
+            roots.resource_in(name, key).is_some_and(|resource| !matches!(resource, b"events" | b"leases"))
         };
         self.shows_everything()
             || has_prefix(&self.prefix, key)

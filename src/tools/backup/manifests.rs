@@ -45,7 +45,7 @@ struct Plan {
 impl Manifests<'_> {
     pub fn write(&self, source: &KeySource<'_>) -> Result<(), Error> {
         let selected = source.select(self.selection, self.keys)?;
-        self.check_namespace(source, &selected)?;
+        self.check_containers(source, &selected)?;
         let mut newest = HashMap::new();
         if self.overwrites {
             let pairs = source.newest_pairs(&|key| selected.selection.contains(key))?;
@@ -75,15 +75,17 @@ impl Manifests<'_> {
         }
     }
 
-    /// Fails if the namespace that `--namespace` names was terminating, because some of its objects are already gone.
-    fn check_namespace(&self, source: &KeySource<'_>, selected: &SelectedKeys<'_>) -> Result<(), Error> {
-        let is_namespace = |key: &[u8]| selected.selection.is_namespace(key);
-        for pair in selected.pairs.iter().filter(|pair| is_namespace(&pair.key)) {
-            let namespace = Object::decode(pair, self.keys).ok().flatten();
-            if let Some(namespace) = namespace.filter(Object::is_terminating) {
-                let since = namespace.tree()["metadata"]["deletionTimestamp"].as_str().unwrap_or_default();
-                let revision = source.deletions(&is_namespace, self.keys)?.before(pair);
-                return Err(Error::WasTerminating { since: escape_bytes(since.as_bytes()), revision });
+    /// Fails if a Namespace or CRD that a flag names was terminating, because some of its objects are already gone.
+    fn check_containers(&self, source: &KeySource<'_>, selected: &SelectedKeys<'_>) -> Result<(), Error> {
+        let is_named = |key: &[u8]| selected.selection.is_namespace(key) || self.selection.is_named(key);
+        for pair in selected.pairs.iter().filter(|pair| is_named(&pair.key)) {
+            if let Some(object) =
+                Object::decode(pair, self.keys).ok().flatten().filter(Object::is_deleting_contents)
+            {
+                let since = object.tree()["metadata"]["deletionTimestamp"].as_str().unwrap_or_default();
+                let [key, since] = [&pair.key, since.as_bytes()].map(escape_bytes);
+                let revision = source.deletions(&is_named, self.keys)?.before(pair);
+                return Err(Error::WasTerminating { key, since, revision });
             }
         }
         Ok(())
@@ -104,10 +106,16 @@ impl Manifests<'_> {
                 false => object.to_creation()?,
             };
             plan.documents.insert((object.stage(), pair.key.clone()), kubernetes::to_yaml(&manifest)?);
+            if let Some(policy) = object.erasing_policy() {
+                self.report.key("set to Retain", &pair.key, Some(&format!("{policy} could erase storage")));
+            }
+        } else if object.stage() == Stage::CustomResource {
+            // An operator may only have adopted the object, so the user needs its key for `--only`.
+            self.report.key("left out", &pair.key, omitted);
         }
         if !self.overwrites {
             plan.patches.extend(object.account_patch());
-            plan.patches.extend(object.volume_patch().filter(|_| omitted.is_none()));
+            plan.patches.extend(object.binding_patch().filter(|_| omitted.is_none()));
         }
         *plan.counts.entry((omitted, escape_bytes(object.kind().as_bytes()))).or_default() += 1;
         Ok(())

@@ -221,7 +221,13 @@ impl RestoreCommand {
     fn restore_keys(&self, source: KeySource<'_>, keys: &kubernetes::EncryptionKeys) -> Result<(), Error> {
         let (selection, report, overwrites, is_dry_run) =
             (&self.selection, self.report, self.overwrite, self.dry_run);
+        let has_point = self.revision.is_some() || self.time.is_some() || self.point.is_some();
+        let implicit_end =
+            (!has_point && matches!(source, KeySource::Backup { .. })).then(|| source.revision());
         if let Some(file) = &self.to_manifests {
+            if overwrites && implicit_end.is_some() {
+                return Err(Error::NoRestorePoint);
+            }
             return Manifests { file, selection, keys, report, overwrites, is_dry_run }.write(&source);
         }
         let selected = source.select(selection, keys)?;
@@ -234,9 +240,6 @@ impl RestoreCommand {
             let (key, command) = (super::escape_bytes(&object.key), self.manifests_command(&source));
             return Err(Error::KubernetesObject { key, command });
         }
-        let has_point = self.revision.is_some() || self.time.is_some() || self.point.is_some();
-        let implicit_end =
-            (!has_point && matches!(source, KeySource::Backup { .. })).then(|| source.revision());
         // Close the source before connecting to the cluster. A signal during the password prompt would leave an
         // unpacked snapshot behind.
         let rows = source.into_rows();

@@ -105,8 +105,7 @@ impl Selection {
 
 impl ResolvedSelection<'_> {
     pub fn contains(&self, key: &[u8]) -> bool {
-        let is_inside =
-            |name: &String| self.roots.parse(key).is_some_and(|path| path.namespace == name.as_bytes());
+        let is_inside = |name: &String| self.roots.resource_in(name, key).is_some();
         self.selection.matches_key_flags(key) || self.selection.namespace.as_ref().is_some_and(is_inside)
     }
 
@@ -130,10 +129,7 @@ impl ResolvedSelection<'_> {
     /// Checks whether `key` is one of the keys of which `flag` needs at least one.
     pub fn requires(&self, flag: SelectionFlag<'_>, key: &[u8]) -> bool {
         match flag {
-            SelectionFlag::Namespace(name) => self
-                .roots
-                .parse(key)
-                .is_some_and(|path| path.resource == b"namespaces" && path.namespace == name.as_bytes()),
+            SelectionFlag::Namespace(name) => self.roots.resource_in(name, key) == Some(b"namespaces"),
             SelectionFlag::Prefix(prefix) => key.starts_with(prefix),
             SelectionFlag::Only(only) => key == only,
         }

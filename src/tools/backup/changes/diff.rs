@@ -55,7 +55,7 @@ impl Comparison<'_> {
                     for (name, field) in fields {
                         let secret = match name.as_str() {
                             "metadata" => field.get_mut("annotations"),
-                            name => Some(field).filter(|_| !PUBLIC_FIELDS.contains(&name)),
+                            name => (!PUBLIC_FIELDS.contains(&name)).then_some(field),
                         };
                         secret.into_iter().for_each(|secret| hide(secret, label));
                     }
