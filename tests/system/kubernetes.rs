@@ -6,8 +6,6 @@ mod decoding;
 mod faulty_standby;
 mod kubelets;
 mod lists;
-mod namespace;
-mod owners;
 mod prefix_quotas;
 mod undo;
 

@@ -1,9 +1,9 @@
-//! Tests `decklog open`, which serves a temporary copy of a snapshot or backup, and `decklog restore --into` from a
-//! snapshot file.
+//! Tests `decklog open`, which serves a temporary copy of a snapshot or backup, and `decklog restore --into` and
+//! `--to-manifests` from a snapshot file.
 
 mod access;
 mod cleanup;
-mod namespaces;
+mod manifests;
 mod packed;
 mod sources;
 mod undo;

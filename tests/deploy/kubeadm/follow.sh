@@ -86,11 +86,14 @@ choose_time() {
   on 1 decklog restore --from /mnt/backup/etcd --backup-key-file /etc/decklog/backup.key --time "${values[TIME]}" --dry-run
 }
 wait_for 120 choose_time
-values[NAMESPACE]=shop
 on 1 kubectl delete namespace shop --timeout=300s >/dev/null
-follow 'Restore a deleted namespace'
+with_settings 'decklog restore --from $ETCD_BACKUP_TO --time <TIME> --namespace shop --to-manifests shop.yaml' \
+  '...kubectl create -f shop.yaml'
+on 1 kubectl create -f /root/shop.yaml >/dev/null
 check_shop 3
-say "a deleted namespace is back with the same objects, and its pods run"
+# The objects have new UIDs, which the recovery of the whole cluster must keep.
+uids >"$work/uids"
+say "a deleted namespace is back with the same data, and its pods run"
 
 on 1 kubeadm certs renew etcd-healthcheck-client >/dev/null
 run a 'cmp /etc/kubernetes/pki/etcd/healthcheck-client.crt /proc/$(pidof decklog)/root/etc/decklog/client.crt'
@@ -110,6 +113,7 @@ follow 'Recover the whole cluster'
 run a "grep -ohE -- '--accept-cluster [0-9a-f]+' /var/log/pods/*_decklog-backup-*/*/*.log | sort -u" '--accept-cluster <ID>'
 run abc "sed -E 's/# (.*ACCEPT_CLUSTER.*)\"ID\"/\1\"<ID>\"/' $manifest >edited.yaml && mv edited.yaml $manifest"
 check_shop 4
+uids | diff "$work/uids" -
 say "etcd was restored while the API servers were down, and Kubernetes works"
 
 followers_are_ready

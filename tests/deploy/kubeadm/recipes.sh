@@ -11,7 +11,8 @@ execute_on() { # execute_on NODE COMMAND
 }
 
 shop() { on 1 kubectl --namespace shop "$@"; }
-objects() { shop get deployments,replicasets,configmaps,secrets --output custom-columns=:.metadata.name,:.metadata.uid,:.data; }
+objects() { shop get deployments,configmaps,secrets --output custom-columns=:.metadata.name,:.data; }
+uids() { shop get deployments,replicasets,configmaps,secrets --output custom-columns=:.metadata.name,:.metadata.uid; }
 pods_run() { local pod; for pod in $(shop get pods --output name); do shop exec "$pod" -- tail --version || return; done; }
 
 create_shop() {
@@ -25,7 +26,7 @@ create_shop() {
   objects >"$work/objects"
 }
 
-# The restored status already says that the pods run. One more shows that the controllers work on these objects.
+# A restored status may already say that the pods run. One more shows that the controllers work on these objects.
 check_shop() { # check_shop REPLICAS
   wait_for 300 shop scale deployment/waiting --replicas="$1"
   wait_for 300 shop rollout status deployment/waiting --timeout=10s

@@ -13,8 +13,9 @@ scenario_backup_follower() {
   # On a busy machine, the follower may distrust its timestamps, so this restores by revision.
   wait_for_backup
   client 'etcdctl del /shop/colour' 1
-  run_blocks "$(section backup-etcd 'Restore a deleted namespace' |
-    sed '/^abc\$/d; s/--time <TIME> --namespace <NAMESPACE>/--revision <SAVED> --prefix <PREFIX>/')"
+  run a 'set -a && . /etc/decklog/backup.env && set +a'
+  run a 'decklog restore --from $ETCD_BACKUP_TO --revision <SAVED> --prefix <PREFIX> --into $ETCDCTL_ENDPOINTS' \
+    '...Keys restored: ...'
   check_colour blue a
 
   # The host boots without etcd, so the unit must retry.
@@ -32,7 +33,7 @@ scenario_backup_follower() {
 
   run_blocks "$(section backup-etcd 'Recover the whole cluster' | only_steps 2 2)"
   run b 'decklog open restored.db -- decklog ctl get /shop/colour' $'.../shop/colour\ngreen'
-  printf 'backup-etcd.md: %s\n' 'Run it on kubeadm' 'Restore a deleted namespace' 'Recover the whole cluster' >>"$work/followed"
+  printf 'backup-etcd.md: %s\n' 'Run it on kubeadm' 'Recover the whole cluster' >>"$work/followed"
 
   # A running follower resets the watchdog, and a frozen one is replaced.
   run a 'show() { systemctl show --value --property "$1" decklog-backup; } && pid=$(show MainPID) && reset=$(show WatchdogTimestamp) &&

@@ -1,17 +1,200 @@
-//! Tests restoring deleted Kubernetes objects from the continuous backup or a snapshot, under a running API server.
+//! Tests that `decklog restore --to-manifests` and kubectl bring Kubernetes objects back while the real controllers run.
+//! The tests type shell commands, as a user would. This file holds the shared helpers.
 
+mod live_objects;
+mod namespace;
+mod volumes;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use serde_json::json;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::{Value, json};
 
-use super::control_plane::{create, define_custom_resource};
-use super::{ApiServer, CONFIG_MAPS, SHARED, Store};
+use super::ApiServer;
+use super::control_plane::start_component;
+use crate::cluster::backup::{Backup, CommandResult, put};
 use crate::support::captured::CapturedProcess;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
-use crate::support::until::{LIMIT, until, wait_for};
+use crate::support::until::{LIMIT, until};
 
-const TEST: &str = "deleted_objects_come_back_from_the_backup";
+const PROGRAMS: [&str; 4] = ["helm", "kube-apiserver", "kube-controller-manager", "kubectl"];
+/// The flag with which Decklog decrypts the Secrets of the running API server.
+const KEYS: &str = "--encryption-provider-config current.json";
+
+/// An API server and a controller manager on one member. There are no nodes, so pods stay pending.
+struct ControlPlane {
+    _controllers: CapturedProcess,
+    api: ApiServer,
+    store: Store,
+}
+
+/// A single member, and the directory in which a test's commands run.
+struct Store {
+    server: Server,
+    /// Its directory is the working directory, and has the programs in `bin`.
+    backup: Backup,
+}
+
+impl Store {
+    /// Starts Decklog with a continuous backup. Returns `None` if a program is missing.
+    async fn decklog(test: &str) -> Option<Self> {
+        let backup = Backup::in_dir();
+        link_programs(test, backup.dir.path())?;
+        Some(Self { server: backup.serve(&[]).await, backup })
+    }
+
+    /// Starts etcd, without a backup. Returns `None` if a program is missing.
+    async fn etcd(test: &str) -> Option<Self> {
+        let backup = crate::follow::empty_target();
+        link_programs(test, backup.dir.path())?;
+        Some(Self { server: Server::start(&peer_or_skip(test, "etcd")?, &[]).await, backup })
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.backup.dir.path().join(name)
+    }
+
+    /// Returns a new revision, which follows all writes so far.
+    async fn mark(&self) -> i64 {
+        put(&self.server, "mark", "").await
+    }
+
+    async fn wait_for_backup(&self) {
+        self.backup.wait_until_saved(1, self.mark().await).await;
+    }
+
+    /// Starts an API server on `url` that encrypts Secrets with the key `name`, whose bytes all are `byte`.
+    async fn start_api(&self, url: &str, (name, byte): (&str, u8), flags: &[&str]) -> ApiServer {
+        let secret = BASE64_STANDARD.encode([byte; 32]);
+        let providers = json!([{ "aescbc": { "keys": [{ "name": name, "secret": secret }] } }]);
+        let encryption = json!({
+            "apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration",
+            "resources": [{ "resources": ["secrets"], "providers": providers }],
+        });
+        let file = self.path(&format!("{name}.json"));
+        fs::write(&file, encryption.to_string()).expect("written");
+        let encryption = format!("--encryption-provider-config={}", file.display());
+        let flags = [&["--etcd-cafile=", "--etcd-certfile=", "--etcd-keyfile=", &encryption], flags].concat();
+        let (_dir, authority) = crate::tls::authority();
+        let programs = (&*self.path("bin/kube-apiserver"), &*self.path("bin/kubectl"));
+        let api = ApiServer::start_on(programs, &[url.to_owned()], &authority, &flags);
+        api.wait_until_ready().await;
+        api
+    }
+}
+
+impl ControlPlane {
+    async fn start(store: Store, api_flags: &[&str]) -> Self {
+        let api = store.start_api(&store.server.launch.client_url(), ("current", 1), api_flags).await;
+        let flags = [
+            format!("--service-account-private-key-file={}", api.file("apiserver.key")),
+            "--kube-api-qps=500".to_owned(),
+            "--kube-api-burst=500".to_owned(),
+            "--pvclaimbinder-sync-period=1s".to_owned(),
+        ];
+        let controllers = start_component(&store.path("bin/kube-controller-manager"), &api, &flags);
+        let plane = Self { _controllers: controllers, api, store };
+        plane.wait_for_collection();
+        plane
+    }
+
+    /// Prepares a shell script that ends when a command fails. `$B` is the backup, and `$STORE` is the member's URL.
+    fn shell(&self, script: &str) -> Command {
+        println!("$ {script}");
+        let path = format!("{}:/usr/bin:/bin", self.store.path("bin").display());
+        let mut command = Command::new("sh");
+        command.args(["-ec", script]).current_dir(&self.store.backup.dir).env_clear().env("PATH", path);
+        command.envs([("HOME", self.store.path("")), ("TMPDIR", self.store.path(""))]);
+        command.env("KUBECONFIG", self.api.file("kubeconfig")).env("ETCDCTL_COMMAND_TIMEOUT", "60s");
+        command.env("B", &self.store.backup.url).env("STORE", self.store.server.launch.client_url());
+        command
+    }
+
+    /// Runs a shell script whose exit code must be 0 or 1.
+    #[track_caller]
+    fn sh(&self, script: &str) -> CommandResult {
+        let output = CapturedProcess::run(&mut self.shell(script), "", LIMIT).expect(script);
+        let text = output.stdout_text() + &output.stderr_text();
+        assert!(matches!(output.code, Some(0 | 1)), "{script}: {:?}: {text}", output.code);
+        CommandResult { succeeded: output.code == Some(0), text }
+    }
+
+    /// Runs a shell script that must succeed, and returns its stdout.
+    #[track_caller]
+    fn run(&self, script: &str) -> String {
+        run(&mut self.shell(script)).expect(script)
+    }
+
+    #[track_caller]
+    fn create(&self, yaml: &str) {
+        fs::write(self.store.path("input.yaml"), yaml).expect("written");
+        self.run("kubectl create -f input.yaml");
+    }
+
+    /// Waits until `kubectl get` with these arguments prints `expected`.
+    async fn wait_for(&self, arguments: &str, expected: &str) {
+        let command = format!("kubectl get {arguments}");
+        until(&format!("{command} prints {expected:?}"), async || self.sh(&command).text.trim() == expected)
+            .await;
+    }
+
+    /// Waits until kubectl knows this many custom kinds.
+    async fn wait_for_custom_kinds(&self, count: usize) {
+        let list = || self.sh("kubectl api-resources --api-group test.example -o name").text;
+        until("the CRDs are served", async || list().matches(".test.example\n").count() == count).await;
+    }
+
+    /// Waits until the garbage collector has deleted a new orphan, and thus has seen the earlier ConfigMaps.
+    fn wait_for_collection(&self) {
+        let owners = json!([{ "apiVersion": "v1", "kind": "Secret", "name": "none", "uid": "0" }]);
+        let metadata = json!({ "name": "orphan", "ownerReferences": owners });
+        self.create(&json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata }).to_string());
+        self.run("kubectl wait --for=delete configmap/orphan --timeout=50s");
+    }
+
+    /// Returns the objects that `kubectl get` lists, by kind and name, without the fields that change by themselves.
+    #[track_caller]
+    fn objects(&self, arguments: &str) -> BTreeMap<String, Value> {
+        let list = self.run(&format!("kubectl get {arguments} -o json"));
+        let mut list: Value = serde_json::from_str(&list).expect("JSON");
+        let objects = list["items"].as_array_mut().expect("a list").drain(..).map(|mut object| {
+            (object["status"], object["metadata"]["resourceVersion"]) = (Value::Null, Value::Null);
+            let name =
+                [&object["kind"], &object["metadata"]["name"]].map(|text| text.as_str().expect("text"));
+            (name.join("/"), object)
+        });
+        objects.collect()
+    }
+
+    /// Checks that `--into` refuses what these flags select from the backup, and runs the command that it suggests.
+    #[track_caller]
+    fn to_manifests(&self, flags: &str) -> CommandResult {
+        let refusal = self.sh(&format!("decklog restore --from $B {flags} --into $STORE"));
+        let suggestion = refusal.fails_with(&["belongs to Kubernetes"]).text.lines().last().expect("a line");
+        self.sh(&format!("rm -f objects.yaml; {suggestion} {KEYS}"))
+    }
+
+    /// Runs each kubectl command that a restore has printed. The result is a success if all succeed.
+    #[track_caller]
+    fn follow(&self, restore: &CommandResult) -> CommandResult {
+        let lines = restore.succeeds_with(&["\nkubectl "]).text.lines();
+        let results: Vec<_> =
+            lines.filter(|line| line.starts_with("kubectl ")).map(|line| self.sh(line)).collect();
+        let succeeded = results.iter().all(|result| result.succeeded);
+        CommandResult { succeeded, text: results.into_iter().map(|result| result.text).collect() }
+    }
+
+    /// Writes manifests, and sends them with the printed commands.
+    #[track_caller]
+    fn restore(&self, flags: &str) -> CommandResult {
+        self.follow(&self.to_manifests(flags))
+    }
+}
 
 /// Runs a command. Returns its stdout if it succeeds, or its stdout and stderr as the error.
 pub fn run(command: &mut Command) -> Result<String, String> {
@@ -23,158 +206,13 @@ pub fn run(command: &mut Command) -> Result<String, String> {
     }
 }
 
-#[tokio::test]
-async fn deleted_objects_come_back_from_the_backup() {
-    let binaries = ["kube-apiserver", "kubectl"].map(|name| peer_or_skip(TEST, name));
-    let [Some(api_server), Some(kubectl)] = &binaries else { return };
-    let dir = tempfile::tempdir().expect("a temporary folder");
-    let backup = dir.path().join("backup").display().to_string();
-    let store = Store::start_with(&[format!("--backup-to={backup}")]).await;
-    let api = ApiServer::start((api_server, kubectl), &store, &[]);
-    api.wait_until_ready().await;
-    let kubectl = |command_line: &str| {
-        let mut command = Command::new(kubectl);
-        command.arg(format!("--server=http://127.0.0.1:{}", api.port)).arg("--cache-dir").arg(dir.path());
-        run(command.arg("--namespace=shop").args(command_line.split(' '))).expect(command_line)
-    };
-    let decklog = |args: &[&str]| run(Command::new(decklog_program()).args(args));
-    kubectl("create namespace shop");
-    kubectl("create configmap prices --from-literal=tea=3");
-    kubectl("create secret generic till --from-literal=code=1234");
-    kubectl("create deployment web --image=web --replicas=2");
-    let show = "get configmaps,secrets,deployments --output=custom-columns=:metadata.name,:metadata.uid,:data,:spec.replicas";
-    let before = kubectl(show);
-    assert!(before.contains("map[tea:3]") && before.contains("till") && before.contains("web"), "{before}");
-
-    let time = chrono::Utc::now().to_rfc3339();
-    kubectl("delete configmaps,secrets,deployments --all");
-    assert_eq!(kubectl(show).trim(), "");
-    let prefixes =
-        ["configmaps", "secrets", "deployments"].map(|kind| format!("--prefix=/registry/{kind}/shop/"));
-    let prefixes = prefixes.each_ref().map(String::as_str);
-    until("the backup shows the deletions", async || {
-        let changes = decklog(&[&["backup", "changes", &backup], &prefixes[..]].concat());
-        changes.is_ok_and(|changes| changes.matches("  deleted  /registry/").count() == 3)
-    })
-    .await;
-
-    let tls = [("cacert", "ca.crt"), ("cert", "client.crt"), ("key", "client.key")];
-    let tls = tls.map(|(flag, file)| format!("--{flag}={}", store.authority.file(file)));
-    let restore = ["restore", "--from", &backup, "--time", &time, "--into", &store.urls.join(",")];
-    let output = decklog(&[&restore[..], &prefixes, &tls.each_ref().map(String::as_str)].concat());
-    assert!(output.as_ref().is_ok_and(|output| output.contains("Keys restored: 3")), "{output:?}");
-    assert_eq!(kubectl(show), before);
-    kubectl("scale deployment web --replicas=3");
-
-    let into = ["restore", "--from", &backup, "--into", &store.urls.join(",")].map(str::to_owned);
-    let restore =
-        |flags: &str| run(Command::new(decklog_program()).args(&into).args(&tls).args(flags.split(' ')));
-    check_objects_with_finalizers(&api, &backup, restore).await;
-}
-
-/// Returns the number that directly follows `text` in a command's output.
-pub fn number_after(output: &str, text: &str) -> Option<i64> {
-    output.split_once(text)?.1.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
-}
-
-/// Checks that objects with finalizers are never restored with a `deletionTimestamp`. The API server would delete such
-/// a custom resource definition again, with all its live objects.
-async fn check_objects_with_finalizers(
-    api: &ApiServer,
-    backup: &str,
-    restore: impl Fn(&str) -> Result<String, String>,
-) {
-    const CLAIMS: &str = "/api/v1/namespaces/shop/persistentvolumeclaims";
-    const CLAIM_KEY: &str = "/registry/persistentvolumeclaims/shop/data";
-    const DEFINITION: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/things.test.example";
-    const DEFINITION_KEY: &str =
-        "/registry/apiextensions.k8s.io/customresourcedefinitions/things.test.example";
-    const THINGS: &str = "/apis/test.example/v1/namespaces/shop/things";
-    let is_intact = |path: &str| {
-        let (status, object) = api.get(path);
-        status == 200 && object["metadata"]["deletionTimestamp"].is_null()
-    };
-    let claim = format!("{CLAIMS}/data");
-    let spec = json!({ "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Gi" } } });
-    create(api, CLAIMS, &json!({ "metadata": { "name": "data" }, "spec": spec }));
-    define_custom_resource(api);
-    for path in [claim.as_str(), DEFINITION] {
-        assert_eq!(api.request("DELETE", path, &json!({})).0, 200);
+/// Links Decklog and the `PROGRAMS` into `dir/bin`. Returns `None` if one is missing.
+fn link_programs(test: &str, dir: &Path) -> Option<()> {
+    let bin = dir.join("bin");
+    fs::create_dir(&bin).expect("created");
+    symlink(decklog_program(), bin.join("decklog")).expect("linked");
+    for name in PROGRAMS {
+        symlink(peer_or_skip(test, name)?, bin.join(name)).expect("linked");
     }
-    // Remove the claim's finalizer by hand, because no controller manager is running.
-    assert_eq!(api.merge(&claim, &json!({ "metadata": { "finalizers": null } })), 200);
-    until("both are gone", async || api.get(&claim).0 == 404 && api.get(DEFINITION).0 == 404).await;
-    define_custom_resource(api);
-    let thing = json!({ "apiVersion": "test.example/v1", "kind": "Thing", "metadata": { "name": "live" } });
-    until("the thing exists", async || matches!(api.request("POST", THINGS, &thing).0, 201 | 409)).await;
-
-    let deleted_at = async |key: &str| {
-        let changes =
-            || run(Command::new(decklog_program()).args(["backup", "changes", backup, "--prefix", key]));
-        let deletion = wait_for(async || {
-            number_after(changes().ok()?.lines().find(|line| line.contains("  deleted  "))?, "revision ")
-        });
-        deletion.await.expect("the backup shows the deletion")
-    };
-    let late = deleted_at(DEFINITION_KEY).await - 1;
-    let output =
-        restore(&format!("--only {DEFINITION_KEY} --overwrite --revision {late}")).expect_err("too late");
-    assert!(is_intact(DEFINITION) && is_intact(&format!("{THINGS}/live")), "{output}");
-    let intact = number_after(&output, "try --revision ").expect(&output);
-    let output = restore(&format!("--only {DEFINITION_KEY} --overwrite --revision {intact} --dry-run"))
-        .expect_err("it was recreated");
-    assert!(output.contains("recreated, stays") && !output.contains("terminating"), "{output}");
-
-    deleted_at(CLAIM_KEY).await;
-    let output = restore(&format!("--only {CLAIM_KEY}")).expect_err("it is gone");
-    let intact = number_after(&output, "at --revision ").expect(&output);
-    restore(&format!("--only {CLAIM_KEY} --revision {intact}")).expect("put back");
-    until("the claim is back", async || is_intact(&claim)).await;
-}
-
-#[tokio::test]
-async fn a_config_map_is_restored_from_a_snapshot_into_etcd() {
-    let find = |name| peer_or_skip("a_config_map_is_restored_from_a_snapshot_into_etcd", name);
-    let [Some(api_server), Some(kubectl), Some(etcd)] = &["kube-apiserver", "kubectl", "etcd"].map(find)
-    else {
-        return;
-    };
-    let (dir, authority) = crate::tls::authority();
-    let (dir_path, server) = (dir.path().to_owned(), Server::start(etcd, &[]).await);
-    let url = server.launch.client_url();
-    let store = Store { members: vec![server], urls: vec![url.clone()], authority, _dir: dir };
-    let start_api = async |store: &Store| {
-        let api = ApiServer::start(
-            (api_server, kubectl),
-            store,
-            &["--etcd-cafile=", "--etcd-certfile=", "--etcd-keyfile="],
-        );
-        api.wait_until_ready().await;
-        api
-    };
-    let decklog = |args: &str| {
-        let mut command = Command::new(decklog_program());
-        command.args(args.split(' ')).current_dir(&dir_path).env("TMPDIR", &dir_path);
-        command
-    };
-    let api = start_api(&store).await;
-    let shared = json!({ "metadata": { "name": "shared" }, "data": { "tea": "3" } });
-    until("the namespace takes the object", async || api.request("POST", CONFIG_MAPS, &shared).0 == 201)
-        .await;
-    let before = api.get(SHARED).1;
-    run(&mut decklog(&format!("snapshot save saved --endpoints {url}"))).expect("saved");
-    assert_eq!((api.request("DELETE", SHARED, &json!({})).0, api.get(SHARED).0), (200, 404));
-    let restore = format!("restore --from saved --prefix /registry/configmaps/default/ --into {url}");
-    run(&mut decklog(&restore)).expect("put back");
-    let after = api.get(SHARED).1;
-    assert_eq!((&after["metadata"]["uid"], &after["data"]), (&before["metadata"]["uid"], &shared["data"]));
-    drop(api);
-
-    // An API server also starts on a writable copy of the snapshot.
-    let copy = CapturedProcess::spawn(&mut decklog("open saved --writable"));
-    let banner = String::from_utf8(copy.wait_for_lines(4, LIMIT).expect("it serves")).expect("text");
-    let (_, endpoint) = banner.trim().rsplit_once('=').expect("an endpoint");
-    let store = Store { urls: vec![endpoint.to_owned()], ..store };
-    assert_eq!(start_api(&store).await.get(SHARED).1, before);
-    drop(copy);
+    Some(())
 }

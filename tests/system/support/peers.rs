@@ -10,7 +10,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 /// Name prefixes of the tools that can only be fetched with micromamba.
-const FROM_CONDA: [&str; 4] = ["coredns", "grpcurl", "kube", "weed"];
+const FROM_CONDA: [&str; 5] = ["coredns", "grpcurl", "helm", "kube", "weed"];
 
 /// `$DECKLOG_PEERS`, with the same default as in `tests/support/fetch.sh`.
 pub fn peers_directory() -> PathBuf {

@@ -3,6 +3,7 @@
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use serde_json::json;
 
 use super::{Backup, put, state_of};
 use crate::support::server::{Server, decklog_program};
@@ -130,6 +131,8 @@ async fn other_outputs_refuse_the_flags_of_an_undo() {
             "--namespace=a",
             "--entry=1",
             "--overwrite",
+            "--to-manifests=file",
+            "--bypass-api-server",
             "--discovery-srv=example.invalid",
         ] {
             let name = flag.split('=').next().expect("a name");
@@ -169,20 +172,23 @@ async fn the_suggested_revision_precedes_the_deletion_timestamp() {
     const KEY: &str = "/registry/namespaces/shop";
     let backup = Backup::in_dir();
     let server = backup.serve(&[]).await;
-    put(&server, KEY, r#"{"metadata":{}}"#).await;
+    let namespace =
+        |metadata| json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata }).to_string();
+    put(&server, KEY, namespace(json!({ "name": "shop" }))).await;
     put(&server, "other", "value").await;
     for _ in 0..2 {
-        put(&server, KEY, r#"{"metadata":{"deletionTimestamp":"2026-01-01T00:00:00Z"}}"#).await;
+        put(&server, KEY, namespace(json!({ "name": "shop", "deletionTimestamp": "2026-01-01T00:00:00Z" })))
+            .await;
     }
     let request = pb::DeleteRangeRequest { key: KEY.into(), ..Default::default() };
     KvClient::new(server.channel.clone()).delete_range(request).await.expect("deleted");
     backup.wait_until_saved(1, 6).await;
-    let url = server.launch.client_url();
-    let undo = async |more: &[&str]| backup.restore(&[&["--into", &url], more].concat()).await;
+    let undo = async |more: &[&str]| backup.restore(&[&["--to-manifests=-"], more].concat()).await;
     undo(&["--only", KEY]).await.fails_with(&["--revision 3."]);
     undo(&["--namespace=shop"]).await.fails_with(&["--revision 3."]);
-    undo(&["--only", KEY, "--revision=5"]).await.fails_with(&["Keys restored: 0", "try --revision 3\n"]);
-    undo(&["--only", KEY, "--revision=3"]).await.succeeds_with(&["Keys restored: 1"]);
+    undo(&["--only", KEY, "--revision=5"]).await.fails_with(&["the namespace was terminating"]);
+    undo(&["--namespace=shop", "--revision=5"]).await.fails_with(&["try --revision 3,"]);
+    undo(&["--namespace=shop", "--revision=3"]).await.succeeds_with(&["Objects written: 1"]);
 }
 
 #[tokio::test]
