@@ -7,6 +7,7 @@ mod definition;
 use serde_json::{Value, json};
 
 use super::{Error, Object, remove};
+pub(crate) use definition::MAX_GROWTH;
 
 /// The metadata that the API server assigns, or that belongs to a deletion. A manifest never has it.
 const ASSIGNED_METADATA: [&str; 8] = [
@@ -263,7 +264,7 @@ impl Object {
             return Err(Error::DeletingContents);
         }
         let mut tree = self.tree.clone();
-        definition::convert_to_v1(&mut tree);
+        definition::convert_to_v1(&mut tree)?;
         if let Some(policy) = self.erasing_policy().and_then(|pointer| tree.pointer_mut(pointer)) {
             *policy = "Retain".into();
         }

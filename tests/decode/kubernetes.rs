@@ -95,6 +95,10 @@ fn objects_that_expand_are_refused() {
             with_memory_limit(LARGEST_VALUE, 100, || to_yaml(indented.tree())),
             Err(Error::TooComplex)
         );
+        let spec = json!({ "validation": "a".repeat(100_000), "versions": vec![json!({}); 15_000] });
+        let definition = json!({ "apiVersion": "apiextensions.k8s.io/v1beta1", "kind": "A", "metadata": {}, "spec": spec });
+        let definition = object(definition.to_string().as_bytes());
+        assert_eq!(with_memory_limit(LARGEST_VALUE, 8, || definition.to_creation()), Err(Error::TooComplex));
         // Brackets in a string are only text.
         object(&custom_resource(&format!(r#""\"{}""#, "[".repeat(LARGEST_VALUE))));
     });

@@ -75,7 +75,7 @@ export function historyView(key, present, isObject, onWrite, signal) {
       return [flaw, old.yaml === fresh.yaml ? note(ONLY_BOOKKEEPING) : diffView(old.yaml, fresh.yaml)];
     };
     // A Secret that cannot be decoded is recognized by its key.
-    const isSecret = [old, fresh].some((one) => one && (one.yaml ? one.is_secret : key.includes("/secrets/")));
+    const isSecret = [old, fresh].some((one) => (one?.yaml ? one.is_secret : key.includes("/secrets/")));
     return isSecret ? [onDemand("Show the Secret's values", draw)] : draw();
   };
 

@@ -15,8 +15,14 @@ const MAX_ROOT_DEPTH = 16;
 const FEW_KEYS = 8;
 const BATCH_KEYS = 100;
 
+/** Every object that an API server stores as JSON has these. They identify it for a user who cannot read the marker. */
+const JSON_FIELDS = ['"apiVersion":"', '"kind":"', '"creationTimestamp":"', '"uid":"'];
+
 /** @param {Bytes} value */
-const hasSignature = (value) => value.startsWith("k8s\0") || value.startsWith("k8s:enc:");
+const hasSignature = (value) =>
+  value.startsWith("k8s\0") ||
+  value.startsWith("k8s:enc:") ||
+  (value.startsWith('{"') && JSON_FIELDS.every((field) => value.includes(field)));
 
 /** The keys that would mark a root above this key. @param {Bytes} key */
 function markersOf(key) {
@@ -95,13 +101,17 @@ export async function offerManifest(pair) {
     const isRecreated = live && live.create_revision !== pair.create_revision;
     const replaces = live && !isRecreated && live.mod_revision !== pair.mod_revision;
     const { yaml, note: reason } = await (replaces ? decode(pair, "REPLACEMENT", live) : decode(pair, "CREATION"));
-    if (!yaml) throw new Error(`This version cannot be saved whole: ${reason}`);
-    const name = `${atob(pair.key).match(/\w+/g)?.slice(-3).join("-").slice(0, 100) ?? "object"}-${pair.mod_revision}.yaml`;
+    if (!yaml) throw new Error(`This version was not saved: ${reason}`);
+    const verb = replaces ? "replace" : "create";
+    // A browser renames a second file of the same name, so the command would send the first. Different content
+    // therefore gets a different name.
+    const subject = atob(pair.key).match(/\w+/g)?.slice(-3).join("-").slice(0, 100) ?? "object";
+    const name = `${verb}-${subject}-${pair.mod_revision}${replaces ? `-over-${live.mod_revision}` : ""}.yaml`;
     download(name, [yaml]);
     tell(
       "Manifest saved",
       h("p", "", "The file is not encrypted. Review it, then run:"),
-      h("pre", "code", `kubectl ${replaces ? "replace" : "create"} -f ${name}`),
+      h("pre", "code", `kubectl ${verb} -f ${name}`),
       isRecreated && note("The object has been recreated since. The command fails while the new one exists."),
     );
   } catch (error) {

@@ -3,6 +3,7 @@
 
 use prost::Message;
 
+use crate::kubernetes::manifest::MAX_GROWTH;
 use crate::kubernetes::{self, EncryptionKeys, Error, Object, to_yaml};
 use crate::wire::EncodedKeyValue;
 use crate::wire::console::decode_request::Form;
@@ -26,10 +27,20 @@ pub(crate) fn decode(request: &DecodeRequest) -> DecodeResponse {
 pub(crate) fn max_memory_bytes(request: &DecodeRequest) -> usize {
     let [stored, live] =
         [&request.pair, &request.live].map(|pair| pair.as_ref().map_or(0, Message::encoded_len));
-    // The tree is copied before fields are removed.
-    2 * kubernetes::max_tree_bytes(stored)
+    // The tree is copied before fields are removed. The manifest of a CRD, which is stored as JSON, repeats parts of it.
+    let is_protobuf = request
+        .pair
+        .iter()
+        .flat_map(EncodedKeyValue::decode)
+        .any(|pair| kubernetes::has_signature(&pair.value));
+    let copies = if is_protobuf || matches!(request.form(), Form::Whole | Form::Comparable) {
+        1
+    } else {
+        1 + MAX_GROWTH
+    };
+    (1 + copies) * kubernetes::max_tree_bytes(stored)
         + kubernetes::max_tree_bytes(live)
-        + kubernetes::max_yaml_bytes(stored)
+        + kubernetes::max_yaml_bytes(copies * stored)
 }
 
 fn format(request: &DecodeRequest) -> Result<DecodeResponse, Error> {

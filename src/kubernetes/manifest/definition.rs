@@ -3,6 +3,10 @@
 
 use serde_json::{Map, Value};
 
+use crate::kubernetes::Error;
+
+/// `v1` repeats the shared fields in each version. Those copies may be this many times as large as the stored CRD.
+pub(crate) const MAX_GROWTH: usize = 8;
 /// The fields that `v1beta1` has once if they are equal in all versions, each with its name in a version of `v1`.
 const SHARED_FIELDS: [(&str, &str); 4] = [
     ("additionalPrinterColumns", "additionalPrinterColumns"),
@@ -11,14 +15,21 @@ const SHARED_FIELDS: [(&str, &str); 4] = [
     ("validation", "schema"),
 ];
 
-pub(super) fn convert_to_v1(definition: &mut Value) {
+/// Leaves any other object unchanged.
+pub(super) fn convert_to_v1(definition: &mut Value) -> Result<(), Error> {
     if definition["apiVersion"] != "apiextensions.k8s.io/v1beta1" {
-        return;
+        return Ok(());
     }
     definition["apiVersion"] = "apiextensions.k8s.io/v1".into();
-    let Some(Value::Object(spec)) = definition.get_mut("spec") else { return };
+    let max_bytes = MAX_GROWTH * definition.to_string().len();
+    let Some(Value::Object(spec)) = definition.get_mut("spec") else { return Ok(()) };
     spec.remove("version");
     let shared = SHARED_FIELDS.map(|(old, new)| (new, spec.remove(old)));
+    let shared_bytes: usize =
+        shared.iter().filter_map(|(name, value)| Some(name.len() + value.as_ref()?.to_string().len())).sum();
+    if maps_in(spec, "versions").count() * shared_bytes > max_bytes {
+        return Err(Error::TooComplex);
+    }
     for version in maps_in(spec, "versions") {
         version.extend(shared.iter().filter_map(|(name, value)| Some(((*name).to_owned(), value.clone()?))));
         for column in maps_in(version, "additionalPrinterColumns") {
@@ -39,6 +50,7 @@ pub(super) fn convert_to_v1(definition: &mut Value) {
             conversion.insert("webhook".to_owned(), webhook.into());
         }
     }
+    Ok(())
 }
 
 fn maps_in<'a>(

@@ -152,6 +152,19 @@ class Values(PageTest):
         self.confirm("Delete")
         self.assertIsNone(member.get("/registry/other/ball"))
 
+    def test_objects_are_recognized_without_their_root(self) -> None:
+        """A user with permissions for one resource cannot read the key that marks the root."""
+        member = self.machine.member()
+        metadata = {"creationTimestamp": "2026-01-01T00:00:00Z", "uid": "1"}
+        for password in ("old", "new"):
+            secret = {"kind": "Secret", "apiVersion": "v1", "metadata": metadata, "data": {"password": password}}
+            member.put("/own/a", json.dumps(secret, separators=(",", ":")))
+        self.driver.get(f"{member.page}#/keys?key=/own/a")
+        self.see_all(["Download manifest"], ".title button")
+        self.click("History")
+        self.see_all(["Show the Secret's values"] * 2, ".version .more")
+        self.assertNotIn("Restore this version", self.texts("button"))
+
     def expect_refusal(self, verb: str) -> None:
         self.click(verb, "dialog button")
         self.see("belongs to Kubernetes. Use kubectl", "dialog")
@@ -177,6 +190,7 @@ class Kubernetes(PageTest):
         self.click("Download manifest", ".version button")
         self.see(f"kubectl {verb} -f", "dialog .code")
         _, *arguments = self.texts("dialog .code")[0].split()
+        self.assertRegex(arguments[-1], r"^create-|^replace-.*-over-\d+\.yaml$")
         self.confirm("Close")
         until("the file", lambda: any(file.stat().st_size for file in downloads.glob(arguments[-1])))
         return self.machine.kubectl(arguments, downloads).stderr

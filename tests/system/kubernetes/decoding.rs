@@ -14,7 +14,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
-use super::{ApiServer, Store};
+use super::ApiServer;
 use crate::support::captured::{CapturedProcess, Output};
 use crate::support::peers::{peer_or_skip, peers_directory, skip};
 use crate::support::seeds;
@@ -172,6 +172,51 @@ fn write_encryption_config(file: &Path, filler: u8) {
     fs::write(file, to_yaml(&config).expect("it is small")).expect("the file can be written");
 }
 
+/// Creates an object of every kind. Returns the names of the kinds, and all objects as the API server serves them.
+async fn create_every_kind(api: &ApiServer, kubectl: &Path) -> (BTreeSet<String>, Vec<Value>) {
+    let ask = |args: &str| {
+        let server = format!("--server=http://127.0.0.1:{}", api.port);
+        let mut command = Command::new(kubectl);
+        command.current_dir(env!("CARGO_MANIFEST_DIR")).args([&server, "--cache-dir", &api.file("cache")]);
+        stdout(command.args(args.split(' ')))
+    };
+    ask("create --filename tests/system/kubernetes/kinds.yaml");
+    let thing = json!({ "apiVersion": "example.com/v1", "kind": "Thing", "metadata": { "name": "a" }, "size": 0.1, "id": i64::MAX });
+    until("the custom resource exists", async || {
+        api.request("POST", "/apis/example.com/v1/namespaces/default/things", &thing).0 == 201
+    })
+    .await;
+    until("the CRD is listed", async || ask("api-resources").contains("Thing")).await;
+    let resources = ask("api-resources --verbs=list,create --no-headers");
+    let kinds = resources.lines().filter_map(|line| line.split(' ').next_back()).map(str::to_owned).collect();
+    // Events are stored in the core group, and also served in this one.
+    let names = ask("api-resources --verbs=list,create --output=name").replace("events.events.k8s.io\n", "");
+    let names = names.trim().replace('\n', ",");
+    let served = ask(&format!("get {names} --all-namespaces --output=json --show-managed-fields"));
+    let served: Value = serde_json::from_str(&served).expect("kubectl prints JSON");
+    (kinds, served["items"].as_array().expect("a list").clone())
+}
+
+/// Compares each stored object with the served one, and removes its kind from `kinds`.
+fn compare(stored: &[Value], served: &[Value], kinds: &mut BTreeSet<String>) {
+    let version_of =
+        |object: &Value| ["uid", "resourceVersion"].map(|field| object["metadata"][field].to_string());
+    let served: BTreeMap<_, _> = served.iter().map(|object| (version_of(object), object)).collect();
+    let mut found = BTreeSet::new();
+    for ours in stored {
+        // The API server's own leases may have changed between the two reads.
+        let Some(theirs) = served.get(&version_of(ours)) else { continue };
+        let kind = ours["kind"].as_str().expect("a kind");
+        kinds.remove(kind);
+        if kind == "CustomResourceDefinition" {
+            check_definition(ours, theirs);
+        } else {
+            found.extend(differences(Some(ours), Some(theirs), "").into_iter().map(|path| (kind, path)));
+        }
+    }
+    assert_eq!(found, DIFFERENCES.map(|(kind, path)| (kind, path.to_owned())).into());
+}
+
 #[tokio::test]
 async fn every_stored_kind_is_decoded_as_the_api_server_does() {
     let find = |name| peer_or_skip("every_stored_kind_is_decoded_as_the_api_server_does", name);
@@ -180,106 +225,37 @@ async fn every_stored_kind_is_decoded_as_the_api_server_does() {
         return;
     };
     let ((dir, authority), server) = (crate::tls::authority(), Server::start(etcd, &[]).await);
-    let (config, cache, url) =
-        (dir.path().join("encryption"), dir.path().join("cache"), server.launch.client_url());
+    let (config, urls) = (dir.path().join("encryption"), [server.launch.client_url()]);
     write_encryption_config(&config, 1);
-    let store = Store { members: vec![server], urls: vec![url.clone()], authority, _dir: dir };
     let encryption = format!("--encryption-provider-config={}", config.display());
-    let gates = "--feature-gates=AllAlpha=true,AllBeta=true,CBORServingAndStorage=false";
-    let flags = [
-        "--etcd-cafile=",
-        "--etcd-certfile=",
-        "--etcd-keyfile=",
-        "--runtime-config=api/all=true",
-        gates,
-        &encryption,
-    ];
-    let api = ApiServer::start((api_server, kubectl), &store, &flags);
+    let flags = "--etcd-cafile= --etcd-certfile= --etcd-keyfile= --runtime-config=api/all=true \
+                 --feature-gates=AllAlpha=true,AllBeta=true,CBORServingAndStorage=false";
+    let flags: Vec<&str> = flags.split(' ').chain([&*encryption]).collect();
+    let api = ApiServer::start_on((api_server, kubectl), &urls, &authority, &flags);
     api.wait_until_ready().await;
-    let ask = |args: &[&str]| {
-        let server = format!("--server=http://127.0.0.1:{}", api.port);
-        stdout(Command::new(kubectl).arg(server).arg("--cache-dir").arg(&cache).args(args))
-    };
-    ask(&[
-        "create",
-        "--filename",
-        concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/kubernetes/kinds.yaml"),
-    ]);
-    let thing = json!({ "apiVersion": "example.com/v1", "kind": "Thing", "metadata": { "name": "a" }, "size": 0.1, "id": i64::MAX });
-    until("the custom resource exists", async || {
-        api.request("POST", "/apis/example.com/v1/namespaces/default/things", &thing).0 == 201
-    })
-    .await;
-    until("the CRD is listed", async || ask(&["api-resources"]).contains("Thing")).await;
-    let resources = ask(&["api-resources", "--verbs=list,create", "--no-headers"]);
-    let mut kinds: BTreeSet<&str> =
-        resources.lines().filter_map(|line| line.split(' ').next_back()).collect();
+    let (mut kinds, served) = create_every_kind(&api, kubectl).await;
     println!("{} kinds: {kinds:?}", kinds.len());
-    // Events are stored in the core group, and also served in this one.
-    let names =
-        ask(&["api-resources", "--verbs=list,create", "--output=name"]).replace("events.events.k8s.io\n", "");
-    let served = ask(&[
-        "get",
-        &names.trim().replace('\n', ","),
-        "--all-namespaces",
-        "--output=json",
-        "--show-managed-fields",
-    ]);
-    let served: Value = serde_json::from_str(&served).expect("kubectl prints JSON");
-    let version_of =
-        |object: &Value| ["uid", "resourceVersion"].map(|field| object["metadata"][field].to_string());
-    let served: BTreeMap<_, _> =
-        served["items"].as_array().into_iter().flatten().map(|item| (version_of(item), item)).collect();
 
     let get = || {
-        run(Command::new(decklog_program()).args([
-            "ctl",
-            "get",
-            "/registry/",
-            "--prefix",
-            "-w",
-            "yaml",
-            "--endpoints",
-            &url,
-            &encryption,
-        ]))
+        let args = "ctl get /registry/ --prefix -w yaml --endpoints".split(' ');
+        run(Command::new(decklog_program()).args(args).args([&urls[0], &encryption]))
     };
     let output = get();
+    let (text, errors) = (output.stdout_text(), output.stderr_text());
     for kind in REMOVED_KINDS {
-        assert!(
-            output.stderr_text().contains(&format!("v1alpha1 {kind}\"")) && kinds.remove(kind),
-            "{}",
-            output.stderr_text()
-        );
+        assert!(errors.contains(&format!("v1alpha1 {kind}\"")) && kinds.remove(kind), "{errors}");
     }
-    assert!(output.stderr_text().ends_with("completely: 2\n"), "{}", output.stderr_text());
-    let text = output.stdout_text();
+    assert!(errors.ends_with("completely: 2\n"), "{errors}");
     let documents: Vec<&str> =
         text.split("\n---\n").filter(|document| !document.starts_with("key: ")).collect();
-    let mut found = BTreeSet::new();
-    // The API server's own leases may have changed between the two reads.
-    for ours in parse_with(kubectl, &documents.join("\n---\n")) {
-        let Some(theirs) = served.get(&version_of(&ours)) else { continue };
-        let kind = ours["kind"].as_str().expect("a kind");
-        kinds.remove(kind);
-        if kind == "CustomResourceDefinition" {
-            check_definition(&ours, theirs);
-        } else {
-            found.extend(
-                differences(Some(&ours), Some(theirs), "").into_iter().map(|path| (kind.to_owned(), path)),
-            );
-        }
-    }
+    compare(&parse_with(kubectl, &documents.join("\n---\n")), &served, &mut kinds);
     assert_eq!(kinds, BTreeSet::new(), "these kinds were not compared");
-    assert_eq!(found, DIFFERENCES.map(|(kind, path)| (kind.to_owned(), path.to_owned())).into());
 
     write_encryption_config(&config, 2);
     let errors = get().stderr_text();
     for key in ["secrets/default/a", "configmaps/default/a", "serviceaccounts/default/default"] {
-        assert!(
-            errors.contains(&format!("{key}: the key \"key1\" in the --encryption-provider-config is wrong")),
-            "{errors}"
-        );
+        let message = format!("{key}: the key \"key1\" in the --encryption-provider-config is wrong");
+        assert!(errors.contains(&message), "{errors}");
     }
 }
 

@@ -87,6 +87,39 @@ async fn a_namespace_in_several_clusters_needs_a_prefix() {
 }
 
 #[tokio::test]
+async fn a_root_below_the_default_one_is_found() {
+    let keys = ["/registry/a/ranges/servicenodeports", "/registry/a/namespaces/shop"];
+    let (sandbox, _server) = save(keys.map(object)).await;
+    assert_eq!(names_in(&sandbox.run("restore --from saved --namespace shop --to-manifests -")), keys[1..]);
+}
+
+#[tokio::test]
+async fn a_taken_volume_snapshot_and_a_terminating_crd_are_not_written() {
+    let snapshot = json!({
+        "apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshot", "metadata": { "name": "old" },
+        "spec": { "source": { "persistentVolumeClaimName": "data" } }, "status": { "boundVolumeSnapshotContentName": "a" },
+    });
+    let definition = json!({
+        "apiVersion": "apiextensions.k8s.io/v1beta1", "kind": "CustomResourceDefinition",
+        "metadata": { "name": "things", "deletionTimestamp": "2026-01-01T00:00:00Z" },
+    });
+    let pairs = [("/snapshot", snapshot), ("/crd", definition)]
+        .map(|(key, value)| (key.to_owned(), value.to_string().into()));
+    let (sandbox, _server) = save(pairs.into_iter().chain([object("/thing")])).await;
+    let restore = output(&mut sandbox.command("restore --from saved --prefix / --to-manifests -"));
+    let report = restore.stderr_text();
+    assert_eq!((restore.code, names_in(&restore.stdout_text())), (Some(1), vec!["/thing"]), "{report}");
+    assert!(
+        report.contains("/snapshot: finished") && report.contains("/crd: it was terminating"),
+        "{report}"
+    );
+    assert_refused(
+        &mut sandbox.command("restore --from saved --only /crd --to-manifests -"),
+        "try --revision",
+    );
+}
+
+#[tokio::test]
 async fn objects_that_cannot_be_written_whole_are_named_and_stop_no_other() {
     let broken: [(&str, &[u8], &str); 5] = [
         ("/cut", br#"{"apiVersion":"v1","#, "it is damaged"),

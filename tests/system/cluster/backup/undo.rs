@@ -186,7 +186,7 @@ async fn the_suggested_revision_precedes_the_deletion_timestamp() {
     let undo = async |more: &[&str]| backup.restore(&[&["--to-manifests=-"], more].concat()).await;
     undo(&["--only", KEY]).await.fails_with(&["--revision 3."]);
     undo(&["--namespace=shop"]).await.fails_with(&["--revision 3."]);
-    undo(&["--only", KEY, "--revision=5"]).await.fails_with(&["the namespace was terminating"]);
+    undo(&["--only", KEY, "--revision=5"]).await.fails_with(&["has been terminating since"]);
     undo(&["--namespace=shop", "--revision=5"]).await.fails_with(&["try --revision 3,"]);
     undo(&["--namespace=shop", "--revision=3"]).await.succeeds_with(&["Objects written: 1"]);
 }

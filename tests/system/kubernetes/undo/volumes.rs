@@ -83,7 +83,8 @@ async fn a_restore_erases_no_volume() {
 
     // The claims of these volumes are gone. With their old UIDs, the volumes would be released, and one erased.
     let removed = ["removed-delete", "removed-retain"];
-    plane.restore(&format!("{volumes}removed-")).succeeds_with(&[]);
+    let patches = plane.restore(&format!("{volumes}removed-"));
+    patches.fails_with(&["removed-delete created", "removed-retain created", "\"removed-retain\" not found"]);
     wait_for_phases(&plane, "pv", &removed, "Available").await;
     assert_eq!(
         plane.run("kubectl get pv removed-delete -o jsonpath={.spec.persistentVolumeReclaimPolicy}"),
@@ -102,4 +103,52 @@ async fn a_restore_erases_no_volume() {
     // This binding shows that the controller has also seen the earlier changes.
     wait_for_phases(&plane, "pvc", &[&VOLUMES[..6], &["successor"]].concat(), "Bound").await;
     assert_eq!((plane.objects(in_use), erased()), (live, vec!["erased-delete"]));
+
+    // A claim that has outlived its volume binds it again.
+    plane.run(
+        r#"kubectl delete pv bound-retain --wait=false
+        kubectl patch pv bound-retain --patch '{"metadata": {"finalizers": null}}'"#,
+    );
+    wait_for_phases(&plane, "pvc", &["bound-retain"], "Lost").await;
+    plane
+        .restore(&format!("{volumes}bound-retain"))
+        .succeeds_with(&["persistentvolumeclaim/bound-retain patched"]);
+    wait_for_phases(&plane, "pvc", &["bound-retain"], "Bound").await;
+}
+
+/// The file has no replica count, and the set deletes the claims of the pods that it loses.
+const STATEFUL_SET: &str = "
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: db}
+spec:
+  podManagementPolicy: Parallel
+  persistentVolumeClaimRetentionPolicy: {whenScaled: Delete}
+  selector: {matchLabels: {app: db}}
+  template: {metadata: {labels: {app: db}}, spec: {containers: [{name: db, image: db}]}}
+  volumeClaimTemplates: [{metadata: {name: data}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}]
+";
+
+#[tokio::test]
+async fn a_reverted_stateful_set_keeps_its_claims() {
+    let Some(store) = Store::decklog("a_reverted_stateful_set_keeps_its_claims").await else { return };
+    let plane = ControlPlane::start(store, &[]).await;
+    let wait_for_pods =
+        async |names| plane.wait_for("pods -o jsonpath={.items[*].metadata.name}", names).await;
+    fs::write(plane.store.path("db.yaml"), STATEFUL_SET).expect("written");
+    plane.run("kubectl apply -f db.yaml; kubectl scale statefulset db --replicas 2");
+    let revision = plane.store.mark().await;
+    plane.run("kubectl scale statefulset db --replicas 3");
+    wait_for_pods("db-0 db-1 db-2").await;
+    let claims = plane.objects("pvc");
+    plane.store.wait_for_backup().await;
+
+    let restore = plane
+        .to_manifests(&format!("--revision {revision} --only /registry/statefulsets/default/db --overwrite"));
+    plane.follow(restore.succeeds_with(&["set to Retain"])).succeeds_with(&["replaced"]);
+    wait_for_pods("db-0 db-1").await;
+    // The user's own file must not remove the replica count that the manifest had.
+    let replicas = plane.run("kubectl apply -f db.yaml -o jsonpath={.spec.replicas}");
+    plane.wait_for_collection();
+    assert_eq!((replicas.as_str(), plane.objects("pvc")), ("2", claims));
 }
