@@ -186,7 +186,7 @@ async fn plain_values_have_diffs_with_colour_on_a_terminal() {
         "3  changed  json\n   pg:\n  -  max: 1\n  +  max: 2\n",
         "4  changed  json\n  -{\"ttl\":30,",
         "6  changed  text\n   section:\n   ...\n     b\n     c\n     d\n  -  old\n  +  \\u{1b}[2J\n",
-        "8  changed  list\n  -- name: debug\n  +- name: tls\n     \"on\": false\n  -- name: tls\n  +- name: debug\n",
+        "8  changed  list\n  +- name: tls\n  +  \"on\": false\n   - name: debug\n  -  \"on\": false\n  -- name: tls\n     \"on\": true\n",
         "9  changed  list\n   - name: debug\n  -  \"on\": true\n  +  \"on\": false\n",
         "11  deleted  bytes\n  -base64: AP8=\n",
     ] {

@@ -114,7 +114,7 @@ async fn a_taken_volume_snapshot_and_a_terminating_crd_are_not_written() {
         "{report}"
     );
     assert_refused(
-        &mut sandbox.command("restore --from saved --only /crd --to-manifests -"),
+        &mut sandbox.command("restore --from saved --only /crd --to-manifests out"),
         "try --revision",
     );
 }
