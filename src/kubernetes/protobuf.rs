@@ -88,6 +88,9 @@ impl Decoder {
         raw: Raw<'_>,
         depth: usize,
     ) -> Result<(), Error> {
+        if matches!(field.shape, Shape::List | Shape::Map) && !map.contains_key(field.name) {
+            count_collection(&mut self.collections_left)?;
+        }
         let replaced = match (field.shape, field.content) {
             (Shape::Inline, Content::Message(inner)) => {
                 return self.add_fields(map, inner.message(), bytes_of(Some(raw))?, depth + 1);
@@ -133,6 +136,7 @@ impl Decoder {
                 [text] => parse_json_within(bytes_of(text)?, &mut self.collections_left)?,
             },
             Content::Strings => {
+                count_collection(&mut self.collections_left)?;
                 let (mut encoded, mut items) = (bytes_of(raw)?, Vec::new());
                 while !encoded.is_empty() {
                     items.push(self.text(field, Some(take_field(&mut encoded)?.1))?);

@@ -80,6 +80,14 @@ fn objects_that_expand_are_refused() {
         let deep_fields = field(17, field(7, field(1, "[".repeat(1000))));
         for value in [
             stored("Pod", &[], &[field(2, field(2, "").repeat(LARGEST_VALUE / 2))]),
+            stored(
+                "LimitRange",
+                &[],
+                &[field(
+                    2,
+                    field(1, (2..7).flat_map(|map| field(map, "")).collect::<Vec<_>>()).repeat(99_000),
+                )],
+            ),
             stored("Pod", &[deep_fields], &[]),
             nested(1, &(r#"{"":0},"#.repeat(LARGEST_VALUE / 7) + "0")),
             nested(200, ""),

@@ -71,14 +71,15 @@ impl Comparison<'_> {
     fn changed_parts(&self) -> [Option<Value>; 2] {
         let mut trees = self.0.map(|version| version.map(Version::tree));
         if let ([Some(old), Some(new)], [Some(before), Some(after)]) = (&mut trees, self.0) {
-            if old != new {
-                remove_common_parts(old, new);
-            } else if before.object.is_none() && before.bytes != after.bytes {
-                // Only the formatting of the JSON differs.
+            let are_plain = before.object.is_none() && after.object.is_none() && before.bytes != after.bytes;
+            // A tree hides the formatting of its JSON, and its YAML could equal the other side's text.
+            if are_plain && (old == new || old.is_string() != new.is_string()) {
                 return [Some(before.text()), Some(after.text())];
-            } else {
+            }
+            if old == new {
                 return [None, None];
             }
+            remove_common_parts(old, new);
         }
         trees
     }

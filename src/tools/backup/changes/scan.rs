@@ -101,13 +101,14 @@ impl<'a> Scan<'a> {
         self.walk(&mut |item| {
             match item {
                 Item::Gap => written.clear(),
-                Item::Key(change) if is_selected(change.key) && change.stamp.is_some() => {
-                    if !change.is_creation && !written.contains(change.key) {
+                Item::Key(change) if is_selected(change.key) => {
+                    let is_shown = change.stamp.is_some();
+                    if is_shown && !change.is_creation && !written.contains(change.key) {
                         wanted.insert(change.key.into());
                     }
-                    match change.stored.tombstone {
-                        true => written.remove(change.key),
-                        false => written.insert(change.key.into()),
+                    match is_shown && !change.stored.tombstone {
+                        true => written.insert(change.key.into()),
+                        false => written.remove(change.key),
                     };
                 }
                 _ => {}
