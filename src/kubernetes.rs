@@ -56,6 +56,11 @@ pub enum Error {
         "replacing a PersistentVolume could erase its storage; change the live one with kubectl edit instead"
     )]
     ReplacesVolume,
+    #[error(
+        "its deletion has begun, and a replacement cannot cancel that; set the reclaim policy of any affected \
+         volume to Retain, let the deletion finish, and then recreate the object"
+    )]
+    ReplacesTerminating,
     #[error("it was terminating, so its objects may be missing; choose an earlier restore point")]
     DeletingContents,
 }

@@ -40,6 +40,8 @@ struct Plan {
     /// The number of objects by the reason for which they are left out, if any, and by kind.
     counts: BTreeMap<(Option<&'static str>, String), usize>,
     patches: Vec<Patch>,
+    /// The purpose of the patches that are too long to print. Each is a comment above its document.
+    embedded_patches: Option<&'static str>,
 }
 
 impl Manifests<'_> {
@@ -105,7 +107,12 @@ impl Manifests<'_> {
                 true => object.to_replacement(newest.map(decode).transpose()?.as_ref())?,
                 false => object.to_creation()?,
             };
-            plan.documents.insert((object.stage(), pair.key.clone()), kubernetes::to_yaml(&manifest)?);
+            let mut document = kubernetes::to_yaml(&manifest)?;
+            if let Some(patch) = object.managers_patch().filter(|_| !self.overwrites) {
+                document = format!("# {}\n{document}", one_line(&patch.arguments));
+                plan.embedded_patches = Some(patch.purpose);
+            }
+            plan.documents.insert((object.stage(), pair.key.clone()), document);
             if let Some(policy) = object.erasing_policy() {
                 self.report.key("set to Retain", &pair.key, Some(&format!("{policy} could erase storage")));
             }
@@ -149,15 +156,8 @@ impl Manifests<'_> {
     }
 
     fn show_commands(&self, mut plan: Plan) {
-        let command = |words: Vec<String>| {
-            // JSON leaves DEL and the C1 control characters unescaped, and they must not reach a terminal.
-            let escape = |letter: char| match letter.is_control() {
-                true => format!("\\u{:04x}", u32::from(letter)),
-                false => letter.to_string(),
-            };
-            let text: String = shell::command(&words).chars().map(escape).collect();
-            self.report.line("command", &text, json!({ "arguments": words }));
-        };
+        let command = |text: &str| self.report.line("command", text, json!({}));
+        let file = self.file.to_string_lossy();
         let has_stage = |wanted| plan.documents.keys().any(|(stage, _)| *stage == wanted);
         self.report.note(match self.overwrites {
             true => "# Replace the live objects. This fails for those that were deleted or recreated.",
@@ -167,13 +167,27 @@ impl Manifests<'_> {
             false => "# Create the objects. Those that exist stay unchanged.",
         });
         let verb = if self.overwrites { "replace" } else { "create" };
-        command(["kubectl", verb, "-f", &self.file.to_string_lossy()].map(str::to_owned).into());
+        command(&one_line(["kubectl", verb, "-f", &file]));
         plan.patches.sort_by_key(|patch| patch.purpose);
         for patches in plan.patches.chunk_by(|one, other| one.purpose == other.purpose) {
             self.report.note(&format!("# {}", patches[0].purpose));
-            for patch in patches {
-                command([&["kubectl", "patch"].map(str::to_owned), &patch.arguments[..]].concat());
-            }
+            patches.iter().for_each(|patch| command(&one_line(&patch.arguments)));
+        }
+        if let Some(purpose) = plan.embedded_patches {
+            self.report.note(&format!("# {purpose}"));
+            command(&format!("sed -n 's/^# kubectl /kubectl /p' <{} | sh", one_line([&file])));
         }
     }
+}
+
+/// Formats a shell command for a terminal or a YAML comment. The JSON of a patch may contain characters that control the
+/// former or end the latter, so they get JSON's escapes.
+fn one_line(words: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    let escape = |letter: char| match letter.is_control()
+        || "\u{2028}\u{2029}\u{feff}\u{fffe}\u{ffff}".contains(letter)
+    {
+        true => format!("\\u{:04x}", u32::from(letter)),
+        false => letter.to_string(),
+    };
+    shell::command(words).chars().map(escape).collect()
 }

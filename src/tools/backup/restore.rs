@@ -221,9 +221,8 @@ impl RestoreCommand {
     fn restore_keys(&self, source: KeySource<'_>, keys: &kubernetes::EncryptionKeys) -> Result<(), Error> {
         let (selection, report, overwrites, is_dry_run) =
             (&self.selection, self.report, self.overwrite, self.dry_run);
-        let has_point = self.revision.is_some() || self.time.is_some() || self.point.is_some();
-        let implicit_end =
-            (!has_point && matches!(source, KeySource::Backup { .. })).then(|| source.revision());
+        let implicit_end = (!self.has_restore_point() && matches!(source, KeySource::Backup { .. }))
+            .then(|| source.revision());
         if let Some(file) = &self.to_manifests {
             if overwrites && implicit_end.is_some() {
                 return Err(Error::NoRestorePoint);
@@ -247,9 +246,14 @@ impl RestoreCommand {
             .run(selected.pairs, rows)
     }
 
+    fn has_restore_point(&self) -> bool {
+        self.revision.is_some() || self.time.is_some() || self.point.is_some()
+    }
+
     /// Returns the command that writes the same keys from the same restore point as manifests.
     fn manifests_command(&self, source: &KeySource<'_>) -> String {
-        let mut words = vec![format!("--from={}", self.from), format!("--revision={}", source.revision())];
+        let mut words = vec![format!("--from={}", self.from)];
+        words.extend(self.has_restore_point().then(|| format!("--revision={}", source.revision())));
         if let KeySource::Backup { backup, replay } = source {
             words.extend(
                 (backup.timelines.len() > 1).then(|| format!("--timeline={}", replay.full_backup.timeline)),

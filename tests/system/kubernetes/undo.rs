@@ -183,8 +183,10 @@ impl ControlPlane {
     #[track_caller]
     fn follow(&self, restore: &CommandResult) -> CommandResult {
         let lines = restore.succeeds_with(&["\nkubectl "]).text.lines();
-        let results: Vec<_> =
-            lines.filter(|line| line.starts_with("kubectl ")).map(|line| self.sh(line)).collect();
+        let results: Vec<_> = lines
+            .filter(|line| line.starts_with("kubectl ") || line.starts_with("sed "))
+            .map(|line| self.sh(line))
+            .collect();
         let succeeded = results.iter().all(|result| result.succeeded);
         CommandResult { succeeded, text: results.into_iter().map(|result| result.text).collect() }
     }

@@ -94,16 +94,17 @@ async fn a_root_below_the_default_one_is_found() {
 }
 
 #[tokio::test]
-async fn a_taken_volume_snapshot_and_a_terminating_crd_are_not_written() {
+async fn finished_work_and_a_terminating_crd_are_not_written() {
     let snapshot = json!({
         "apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshot", "metadata": { "name": "old" },
         "spec": { "source": { "persistentVolumeClaimName": "data" } }, "status": { "boundVolumeSnapshotContentName": "a" },
     });
+    let restore = json!({ "apiVersion": "a.b/v1", "kind": "Restore", "metadata": { "name": "a" }, "status": { "state": "Succeeded" } });
     let definition = json!({
         "apiVersion": "apiextensions.k8s.io/v1beta1", "kind": "CustomResourceDefinition",
         "metadata": { "name": "things", "deletionTimestamp": "2026-01-01T00:00:00Z" },
     });
-    let pairs = [("/snapshot", snapshot), ("/crd", definition)]
+    let pairs = [("/snapshot", snapshot), ("/restore", restore), ("/crd", definition)]
         .map(|(key, value)| (key.to_owned(), value.to_string().into()));
     let (sandbox, _server) = save(pairs.into_iter().chain([object("/thing")])).await;
     let restore = output(&mut sandbox.command("restore --from saved --prefix / --to-manifests -"));

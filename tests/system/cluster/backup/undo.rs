@@ -180,6 +180,15 @@ async fn the_suggested_revision_precedes_the_deletion_timestamp() {
         put(&server, KEY, namespace(json!({ "name": "shop", "deletionTimestamp": "2026-01-01T00:00:00Z" })))
             .await;
     }
+    backup.wait_until_saved(1, 5).await;
+    let replace =
+        async |flags: &[&str]| backup.restore(&[&["--namespace=shop", "--overwrite"], flags].concat()).await;
+    replace(&["--revision=3", "--to-manifests=-"]).await.fails_with(&["a replacement cannot cancel that"]);
+    // The suggested command must not pick the end of the backup, which may be stale.
+    replace(&["--into", &server.launch.client_url()])
+        .await
+        .fails_with(&["backup --namespace=shop --overwrite --to"]);
+    replace(&["--to-manifests=-"]).await.fails_with(&["choose --revision or --time"]);
     let request = pb::DeleteRangeRequest { key: KEY.into(), ..Default::default() };
     KvClient::new(server.channel.clone()).delete_range(request).await.expect("deleted");
     backup.wait_until_saved(1, 6).await;

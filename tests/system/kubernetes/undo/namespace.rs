@@ -27,7 +27,7 @@ spec:
   selector: {matchLabels: {app: cache}}
   template:
     metadata: {labels: {app: cache}}
-    spec: {containers: [{name: cache, image: "{{ .Values.image }}"}]}
+    spec: {containers: [{name: cache, image: "{{ .Values.image }}" {{ .Values.more }} }]}
 END
 "#;
 
@@ -49,7 +49,9 @@ async fn create_namespace(plane: &ControlPlane) -> Contents {
     );
     let storage = plane.store.path("storage").display().to_string();
     plane.create(&include_str!("shop.yaml").replace("STORAGE", &storage));
-    plane.run(&format!("{CHART} helm install cache chart --set image=one"));
+    plane.run(&format!(
+        "{CHART} helm install cache chart --set image=one --set-literal 'more=, workingDir: /old'"
+    ));
     plane.wait_for(POD_OWNERS, "StatefulSet Job Job ReplicaSet ReplicaSet").await;
     plane.run(
         r#"kubectl patch $(kubectl get pods -l job-name=finished -o name) --subresource=status \
@@ -106,8 +108,10 @@ async fn check_restore(plane: &ControlPlane, flags: &str, before: &Contents) {
     assert_eq!(Vec::from_iter(after.keys()), Vec::from_iter(before.keys()));
     before.iter().for_each(|(name, object)| assert_eq!(&after[name], object));
 
-    plane.sh("helm upgrade cache chart --set image=two --force-conflicts").succeeds_with(&["REVISION: 2"]);
-    assert_eq!(plane.run("kubectl get deployment cache -o jsonpath={..image}"), "two");
+    plane.sh("helm upgrade cache chart --set image=two").succeeds_with(&["REVISION: 2"]);
+    assert_eq!(plane.run("kubectl get deployment cache -o jsonpath={..image}{..workingDir}"), "two");
+    // An object that has been applied keeps its field managers.
+    plane.sh("sed -n 's/^# kubectl /kubectl /p' shop.yaml | sh").fails_with(&[]);
 }
 
 /// Checks that a restore point within the deletion is refused, and that the error names the last good one.
