@@ -13,7 +13,7 @@ use super::restore_report::RestoreReport;
 use super::selection::Selection;
 use super::source::{KeySource, SelectedKeys};
 use super::{Error, escape_bytes};
-use crate::kubernetes::manifest::{Patch, Stage};
+use crate::kubernetes::manifest::{FIELD_MANAGER, Patch, Stage};
 use crate::kubernetes::{self, EncryptionKeys, Object};
 use crate::storage::disk::private_file;
 use crate::tools::shell;
@@ -167,7 +167,8 @@ impl Manifests<'_> {
             false => "# Create the objects. Those that exist stay unchanged.",
         });
         let verb = if self.overwrites { "replace" } else { "create" };
-        command(&one_line(["kubectl", verb, "-f", &file]));
+        let manager = plan.embedded_patches.map(|_| format!("--field-manager={FIELD_MANAGER}"));
+        command(&one_line(["kubectl", verb, "-f", &file].into_iter().chain(manager.as_deref())));
         plan.patches.sort_by_key(|patch| patch.purpose);
         for patches in plan.patches.chunk_by(|one, other| one.purpose == other.purpose) {
             self.report.note(&format!("# {}", patches[0].purpose));
@@ -175,7 +176,7 @@ impl Manifests<'_> {
         }
         if let Some(purpose) = plan.embedded_patches {
             self.report.note(&format!("# {purpose}"));
-            command(&format!("sed -n 's/^# kubectl /kubectl /p' <{} | sh", one_line([&file])));
+            command(&format!("sed -n -- 's/^# kubectl /kubectl /p' {} | sh", one_line([&file])));
         }
     }
 }

@@ -100,16 +100,20 @@ async fn finished_work_and_a_terminating_crd_are_not_written() {
         "spec": { "source": { "persistentVolumeClaimName": "data" } }, "status": { "boundVolumeSnapshotContentName": "a" },
     });
     let restore = json!({ "apiVersion": "a.b/v1", "kind": "Restore", "metadata": { "name": "a" }, "status": { "state": "Succeeded" } });
+    let rollout = json!({
+        "apiVersion": "argoproj.io/v1alpha1", "kind": "Rollout", "metadata": { "name": "running" },
+        "status": { "conditions": [{ "type": "Completed", "status": "True" }] },
+    });
     let definition = json!({
         "apiVersion": "apiextensions.k8s.io/v1beta1", "kind": "CustomResourceDefinition",
         "metadata": { "name": "things", "deletionTimestamp": "2026-01-01T00:00:00Z" },
     });
-    let pairs = [("/snapshot", snapshot), ("/restore", restore), ("/crd", definition)]
+    let pairs = [("/snapshot", snapshot), ("/restore", restore), ("/rollout", rollout), ("/crd", definition)]
         .map(|(key, value)| (key.to_owned(), value.to_string().into()));
-    let (sandbox, _server) = save(pairs.into_iter().chain([object("/thing")])).await;
+    let (sandbox, _server) = save(pairs).await;
     let restore = output(&mut sandbox.command("restore --from saved --prefix / --to-manifests -"));
     let report = restore.stderr_text();
-    assert_eq!((restore.code, names_in(&restore.stdout_text())), (Some(1), vec!["/thing"]), "{report}");
+    assert_eq!((restore.code, names_in(&restore.stdout_text())), (Some(1), vec!["running"]), "{report}");
     assert!(
         report.contains("/snapshot: finished") && report.contains("/crd: it was terminating"),
         "{report}"

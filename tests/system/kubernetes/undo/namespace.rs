@@ -134,7 +134,7 @@ fn check_outputs(plane: &ControlPlane, flags: &str) {
     let mode = fs::metadata(plane.store.path("shop.yaml")).expect("it exists").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     plane.sh(&format!("{restore} shop.yaml")).fails_with(&["shop.yaml already exists"]);
-    plane.sh(&format!("{restore} - {KEYS} | cmp - shop.yaml")).succeeds_with(&["\nkubectl create -f -\n"]);
+    plane.sh(&format!("{restore} - {KEYS} | cmp - shop.yaml")).succeeds_with(&["\nkubectl create -f - "]);
 
     let without_keys = plane.sh(&format!("{restore} partial.yaml"));
     without_keys.fails_with(&["/registry/secrets/specs/till: it is encrypted", "written whole: 3"]);
