@@ -3,39 +3,28 @@
 use std::fs;
 use std::io::Read;
 
-use super::{Follower, LONG_TIMEOUTS, ctl, etcd_and_target, follow_command};
-use crate::cluster::backup::{put, state_of};
+use super::{Follower, LONG_TIMEOUTS, etcd_and_target, follow_command};
 use crate::etcdctl::terminal::Terminal;
 use crate::support::server::{Process, decklog_program};
 
 #[tokio::test]
-async fn the_commands_in_the_readme_undo_a_deletion() {
-    let Some((source, url, backup)) = etcd_and_target().await else { return };
+async fn the_diff_in_the_readme_is_real() {
+    let Some((_source, url, backup)) = etcd_and_target().await else { return };
     let readme =
         fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/README.md")).expect("it is readable");
-    let (_, rest) = readme.split_once("To undo a deletion").expect("the README has the procedure");
-    let block = rest.split("```").nth(1).expect("a code block follows");
-    let commands: Vec<_> = block.lines().filter_map(|line| line.strip_prefix("decklog ")).collect();
-    let [find, preview, restore] = commands[..] else { panic!("expected three commands: {block}") };
-    let run = async |line: &str| {
-        let line = line.replace("s3://backups/prod", "URL").replace("https://etcd-1:2379", &url);
-        assert!(!line.replace(&url, "").contains("://"), "the command has an unknown address: {line}");
-        backup.run(&Vec::from_iter(line.split(' '))).await
-    };
-
+    let block = readme.split("```").find(|block| block.contains("--diff")).expect("the README has a diff");
     let follower = Follower::start(&backup, &url, &[]).await;
-    // The README's deletion has revision 42.
-    for revision in 2..=41 {
-        put(&source, format!("/shop/{revision}"), "value").await;
+    let steps: Vec<&str> = block.split("$ decklog ").skip(1).collect();
+    assert_eq!(steps.len(), 3, "{block}");
+    for step in steps {
+        let (line, expected) = step.split_once('\n').expect("output follows each command");
+        // The only quoted word is the last one.
+        let (words, quoted) = line.split_once(" '").unzip();
+        let mut args = Vec::from_iter(words.unwrap_or(line).split(' '));
+        args.extend(quoted.iter().flat_map(|word| [word.trim_end_matches('\''), "--endpoints", &url]));
+        backup.run(&args).await.succeeds_with(&[expected.trim_start_matches("...")]);
+        follower.wait_until_current().await;
     }
-    let before = state_of(&source).await.texts();
-    ctl(&source, "del /shop/ --prefix").await;
-    follower.wait_until_current().await;
-    run(find).await.succeeds_with(&["revision 42  deleted  /shop/41"]);
-    run(preview).await.succeeds_with(&["deleted, to put back  /shop/"]);
-    assert_eq!(state_of(&source).await.pairs, []);
-    run(restore).await.succeeds_with(&["Keys restored: 40"]);
-    assert_eq!(state_of(&source).await.texts(), before);
 }
 
 /// `Follower::stop` checks that the output has only JSON lines without a terminal.
