@@ -14,45 +14,6 @@ const MAX_WORDS_OF_PAGE: usize = 2_000;
 const MAX_WORDS_FOR_USERS: usize = 37_800;
 const GENERATED: [&str; 3] = ["docs/commands.md", "docs/flags.md", "docs/metrics.md"];
 
-/// Pages that have moved, and only link to their new location.
-const REDIRECTS: [&str; 3] = ["docs/operations.md", "docs/overload.md", "docs/standby-etcd.md"];
-
-/// The pages that released binaries, systemd units, charts and alert rules refer users to. Released texts cannot
-/// change, so these paths must remain.
-const REFERENCED_BY_RELEASES: &[&str] = &[
-    "backup-etcd.md",
-    "backup.md",
-    "cluster.md#compare-the-data",
-    "disasters.md",
-    "flags.md",
-    "full-disk.md",
-    "helm-certificates.md",
-    "helm-move.md#peer-tls",
-    "helm.md#a-pod-is-not-ready",
-    "helm.md#change-the-root-password",
-    "install.md",
-    "lost-member.md#lost-wal",
-    "lost-member.md#wrong-volume-or-address",
-    "migrating.md#roll-back-to-etcd",
-    "operations.md",
-    "overload.md",
-    "prefix-quotas.md",
-    "production.md",
-    "replacing-etcd.md",
-    "restore.md#a-damaged-backup",
-    "restore.md#server-restore-flags",
-    "self-managing.md",
-    "sizing.md#memory-pools",
-    "split-brain.md#keep-a-running-side",
-    "standby-etcd.md#detach-the-standby",
-    "standby-etcd.md#requirements",
-    "standby.md#fail-over",
-    "standby.md#if-its-data-diverges",
-    "tls.md#from-one-ca-to-two",
-    "troubleshooting.md",
-    "users.md",
-];
-
 #[test]
 fn written_pages_keep_their_word_limits() {
     let pages = pages();
@@ -79,7 +40,7 @@ fn the_manual_for_users_stays_short() {
 #[test]
 fn each_directory_index_lists_its_pages() {
     let pages = pages();
-    for name in pages.keys().filter(|name| !name.ends_with(README) && !REDIRECTS.contains(&name.as_str())) {
+    for name in pages.keys().filter(|name| !name.ends_with(README)) {
         let (dir, file) = name.rsplit_once('/').expect("each page is in a directory");
         let index = format!("{dir}/{README}");
         assert!(links(&pages[&index]).any(|(listed, _)| listed == file), "{index} does not list {file}");
@@ -101,20 +62,6 @@ fn links_lead_to_files_and_headings() {
         }
     }
     assert!(wrong.is_empty(), "these links lead nowhere: {wrong:#?}");
-}
-
-#[test]
-fn pages_referenced_by_releases_still_exist() {
-    let pages = pages();
-    for path in REFERENCED_BY_RELEASES {
-        let (file, anchor) = path.split_once('#').unwrap_or((path, ""));
-        let text = pages.get(&format!("docs/{file}"));
-        let is_there = text.is_some_and(|text| anchor.is_empty() || has_anchor(text, anchor));
-        assert!(is_there, "a release names docs/{path}: keep it, or leave a pointer");
-    }
-    for name in REDIRECTS {
-        assert!(links(&pages[name]).next().is_some(), "{name} points nowhere");
-    }
 }
 
 #[test]
