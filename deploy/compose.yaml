@@ -1,4 +1,4 @@
-# A three-member test cluster, with client ports published on loopback. See docs/compose.md for a walk-through.
+# A three-member test cluster, with client ports published on loopback. See docs/install.md for a walk-through.
 #
 #   deploy/image.sh && docker compose -f deploy/compose.yaml up -d      (or docker-compose)
 #   docker compose -f deploy/compose.yaml exec a etcdctl endpoint status --cluster -w table

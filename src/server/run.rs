@@ -52,7 +52,7 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
     process::use_small_pages();
     let max_open_files = process::use_all_files()?;
     if cfg!(portable) {
-        tracing::warn!("outside Linux, Decklog is only for development and tests; see docs/macos.md");
+        tracing::warn!("outside Linux, Decklog is only for development and tests; see docs/install.md#macos");
     }
     if config.member.skips_wal_fsync {
         tracing::warn!("--unsafe-no-fsync is set: a power failure can destroy the data");

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs docs/compose.md in one shell. recipes/pages.sh reads its commands, and checks the output.
+# Runs the Compose section of docs/install.md in one shell. recipes/pages.sh reads its commands, and checks the output.
 #
 #   tests/manual/compose.sh BINARY      needs a Docker engine, and `docker compose` or docker-compose
 #
@@ -22,7 +22,7 @@ docker() {
     *) command docker "$@" ;;
   esac
 }
-etcdctl() { "$binary" ctl "$@"; }
+decklog() { "$binary" "$@"; }
 
 execute() {
   local status=0
@@ -30,7 +30,7 @@ execute() {
   output=$(<"$work/output")
   return "$status"
 }
-may_repeat() { [[ $status != 0 && $1 == *etcdctl* ]]; }
+may_repeat() { [[ $status != 0 && $1 == *'ctl '* ]]; }
 show_logs() { docker compose logs --tail 6; }
 
 name=decklog-compose-$$
@@ -40,7 +40,8 @@ use_work_directory
 cd "$root"
 deploy/image.sh "$binary" "$name"
 
-page=$(<docs/compose.md) defaults='' published='' port=''
+page=$(section install 'Three members with Docker Compose')
+defaults='' published='' port=''
 for variable in DECKLOG_PORT_{A,B,C}; do
   free_ports port
   export "$variable=127.0.0.1:$port"

@@ -16,6 +16,8 @@ set -euo pipefail
 # A recipe must not stay untested because no scenario names it.
 check_that_all_were_followed() {
   local missing
+  # compose.sh runs this section, because it needs Docker.
+  echo 'install.md: Three members with Docker Compose' >>"$work/followed"
   missing=$(cd "$root/docs" && grep -lE '^ *[a-f]+\$ ' -- *.md ../UPGRADING.md |
     xargs awk 'sub(/^##+ /, "") || FNR == 1 { heading = $0 } /^ *```console$/ { print FILENAME ": " heading }' |
     sort -u | comm -23 - <(sort -u "$work/followed"))
