@@ -40,7 +40,7 @@ if command -v strip >/dev/null; then strip -o "$work/$name/decklog" "$binary"; e
 chmod 0755 "$work/$name/decklog"
 # Installers unpack or move single names. Neither a symbolic nor a hard link survives both.
 for copy in etcd etcdctl etcdutl; do cp -p "$work/$name/decklog" "$work/$name/$copy"; done
-cp "$root"/{README.md,CHANGELOG.md,UPGRADING.md,SECURITY.md,LICENSE} "$work/$name/"
+cp "$root"/{README.md,CHANGELOG.md,SECURITY.md,LICENSE} "$work/$name/"
 "$root/deploy/notices.sh" >"$work/$name/NOTICES"
 cp --recursive "$root/docs" "$work/$name/"
 cp "$root"/benches/results/*.{md,svg} "$work/$name/benches/results/"

@@ -18,7 +18,7 @@ check_that_all_were_followed() {
   local missing
   # compose.sh runs this section, because it needs Docker.
   echo 'install.md: Three members with Docker Compose' >>"$work/followed"
-  missing=$(cd "$root/docs" && grep -lE '^ *[a-f]+\$ ' -- *.md ../UPGRADING.md |
+  missing=$(cd "$root/docs" && grep -lE '^ *[a-f]+\$ ' -- *.md ../CHANGELOG.md |
     xargs awk 'sub(/^##+ /, "") || FNR == 1 { heading = $0 } /^ *```console$/ { print FILENAME ": " heading }' |
     sort -u | comm -23 - <(sort -u "$work/followed"))
   [[ -z $missing ]] || die "no scenario follows these sections: $missing"

@@ -50,7 +50,7 @@ fn each_directory_index_lists_its_pages() {
 #[test]
 fn links_lead_to_files_and_headings() {
     let mut wrong = Vec::new();
-    let others = ["CHANGELOG.md", "SECURITY.md", "UPGRADING.md"].map(|name| (name.to_owned(), read(name)));
+    let others = ["CHANGELOG.md", "SECURITY.md"].map(|name| (name.to_owned(), read(name)));
     for (name, text) in pages().into_iter().chain(others) {
         let page = Path::new(ROOT).join(&name);
         for (file, anchor) in links(&text) {

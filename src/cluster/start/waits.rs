@@ -299,7 +299,7 @@ pub(crate) enum Wait {
     StandbyIsVoter(u64),
     #[error(
         "the standby {name} occupies the only learner slot of a cluster with etcd members. Stop it, run etcdctl \
-        member remove {id:x}, and see UPGRADING.md"
+        member remove {id:x}, and see CHANGELOG.md#replace-a-standby-beside-etcd"
     )]
     StandbyHoldsLearnerSlot { name: String, id: u64 },
     #[error(

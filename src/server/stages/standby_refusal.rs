@@ -22,7 +22,7 @@ use crate::storage::{DiskStore, DiskStoreOptions, EtcdVersions, Store};
 
 const REFUSAL: &str = "a standby cannot run in a cluster that has etcd members or an unfinished migration. Remove \
                        it with etcdctl member remove, and run decklog backup follow on the same backup target; \
-                       see UPGRADING.md";
+                       see CHANGELOG.md#replace-a-standby-beside-etcd";
 
 /// Refuses `--standby` if the data belongs to a learner of a mixed cluster, or if this member would join etcd. Changes
 /// no file.

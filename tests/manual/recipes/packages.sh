@@ -182,7 +182,7 @@ check_other_hosts() { # check_other_hosts INSTALL REMOVE
     decklog ctl put colour blue' OK
   run c "$main_pid >pid && $1" '...dynamic user.../usr/local/bin/decklog overrides.../etc/systemd/system/decklog.service overrides...'
   run c "$2 && $main_pid | cmp pid && $1" ...
-  follow_in_turn c ../UPGRADING 'Switch from the archive to the package'
+  follow_in_turn c upgrades 'Switch from the archive to the package'
   run c 'etcdctl get colour --print-value-only' blue
 }
 

@@ -271,14 +271,14 @@ scenario_without_auto() {
 scenario_from_plain_text() {
   plain_cluster
   check_sandbox 6
-  follow ../UPGRADING 'Installations with a dynamic user'
+  follow ../CHANGELOG 'Create a static user'
   follow production '1. Create the certificate authorities'
   follow tls 'Enable TLS on a running cluster' 'Check both ports'
   run a 'cd /etc/decklog && decklog health --endpoints https://127.0.0.1:2379 --cacert ca.crt --cert member.crt --key member.key' '... is healthy...'
   follow users 'Enable authentication on a running cluster'
   follow backup 'Enable continuous backup' 'Verify a backup'
   check_upgrade_of_archive
-  follow_in_turn 'a b c' ../UPGRADING 'Switch from the archive to the package'
+  follow_in_turn 'a b c' upgrades 'Switch from the archive to the package'
   check_sandbox 379
   check_colour blue
 }
@@ -288,11 +288,11 @@ scenario_from_one_ca() {
   local asks_peer='curl -s --cacert ca.crt --cert client/member.crt --key client/member.key https://10.0.0.1:2380/version || echo refused'
   one_ca_cluster
   run '' "$asks_peer" '...etcdserver...'
-  follow ../UPGRADING 'Restrict peer Common Names'
+  follow tls 'Restrict peer Common Names'
   paint red
   run '' "$asks_peer" refused
   follow production '1. Create the certificate authorities'
-  follow ../UPGRADING 'Create a separate peer CA'
+  follow tls 'Create a separate peer CA'
   follow tls 'Check both ports'
   paint green
   check_colour green

@@ -18,7 +18,7 @@ use crate::support::until::until;
 const DIVERGED: &str = "decklog_standby_diverged";
 const SHORT_LOG: &str = "--snapshot-catchup-entries=10";
 
-/// Follows the procedure in `UPGRADING.md`.
+/// Follows "Replace a standby beside etcd" in `CHANGELOG.md`.
 #[tokio::test]
 async fn a_follower_replaces_a_released_standby_of_etcd() {
     let Some(etcd) = peer_or_skip("a released standby of etcd", "etcd") else { return };
