@@ -11,7 +11,7 @@ const README: &str = "README.md";
 const MAX_WORDS_OF_README: usize = 700;
 const MAX_WORDS_OF_PAGE: usize = 2_000;
 /// All pages in `docs` together, without `docs/internals`.
-const MAX_WORDS_FOR_USERS: usize = 37_800;
+const MAX_WORDS_FOR_USERS: usize = 36_000;
 const GENERATED: [&str; 3] = ["docs/commands.md", "docs/flags.md", "docs/metrics.md"];
 
 #[test]
