@@ -18,7 +18,7 @@ use crate::server::persist_metrics;
 use crate::state::command::{Batch, Command, CommandResult, Kind};
 use crate::state::lease::Leases;
 use crate::state::members::Membership;
-use crate::state::mvcc::Reader;
+use crate::state::mvcc::{Reader, StoreDigester};
 use crate::state::snapshot::{Importer, ReceivedSnapshot, SnapshotSource, StoreSwap};
 use crate::state::{ReplicatedState, Tables};
 use crate::storage::{
@@ -198,7 +198,12 @@ impl TestMember {
     /// Writes up to `batches` pending batches to the store, but also leaves their changes in the write buffer. Readers
     /// must still see each change only once.
     pub fn persist_and_keep_buffer(&mut self, batches: usize) {
-        self.write(batches, |running, merged| running.store.write(merged).expect("the batch is written"));
+        self.write(batches, |running, merged| {
+            running.store.write(merged).expect("the batch is written");
+            // A digest that lacked these changes could match a compaction's count, which would then skip them.
+            let digester = StoreDigester::for_store(&running.reader, &running.store);
+            digester.expect("the reader uses this store").add_written(&merged.changes);
+        });
     }
 
     fn write(&mut self, batches: usize, write: impl FnOnce(&mut Running, &StoreBatch)) {
