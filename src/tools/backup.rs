@@ -65,7 +65,7 @@ enum Command {
     /// Show when keys, users and roles were written or deleted, and what changed.
     #[command(after_help = examples(&[
         r#"decklog backup changes s3://backups/prod --prefix /app/ --since "2h ago""#,
-        "decklog backup changes s3://backups/prod --namespace shop --since 20:30 --until 21:30 --diff",
+        r#"decklog backup changes s3://backups/prod --namespace shop --since "2h ago" --until "1h ago" --diff"#,
     ]))]
     Changes {
         #[command(flatten)]
