@@ -1,6 +1,6 @@
 //! Compiles `proto/` into messages and services without protoc.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 const PROTO_FILES: [&str; 13] = [
     "proto/rpc.proto",
@@ -42,18 +42,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .extern_path(".mvccpb.KeyValue", "crate::wire::EncodedKeyValue")
         .extern_path(".mvccpb.Event", "crate::wire::EncodedEvent")
         .compile_fds(files)?;
-    give_default(&out_dir.join("decklogpeer.rs"), "renew_leases")
-}
-
-/// Gives a method of a service's trait a default, so that implementations for earlier releases still compile. tonic's
-/// own option for defaults would change the types of the streaming methods.
-fn give_default(generated: &Path, method: &str) -> Result<(), Box<dyn std::error::Error>> {
-    let mut code = std::fs::read_to_string(generated)?;
-    // The client's methods are `pub async fn`.
-    let start = code.find(&format!("  async fn {method}(")).ok_or("the trait lacks the method")?;
-    let end = start + code[start..].find(';').ok_or("the method has no end")?;
-    code.replace_range(end..=end, " { drop(request); Err(tonic::Status::unimplemented(\"\")) }");
-    Ok(std::fs::write(generated, code)?)
+    Ok(())
 }
 
 /// Every RPC for clients as (service, method, client streams, server streams), for what is counted per RPC.

@@ -7,7 +7,7 @@ pub(crate) mod descriptors;
 pub(crate) mod etcd_url;
 pub(crate) mod hex;
 pub mod ids;
-pub mod inbox;
+pub(crate) mod inbox;
 pub(crate) mod long_work;
 pub(crate) mod memory;
 pub(crate) mod prefix;

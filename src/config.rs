@@ -3,6 +3,7 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 mod auth;
@@ -16,7 +17,6 @@ mod diagnosis;
 mod discovery;
 mod document;
 mod duration;
-mod features;
 mod file;
 pub mod flags;
 mod form;
@@ -38,6 +38,7 @@ mod url;
 mod values;
 
 use crate::base::ids::{ClusterId, MemberId};
+use crate::base::prefix_quota::PrefixQuotas;
 pub use auth::{AuthConfig, JwtConfig, TokenConfig};
 pub(crate) use auto::{AutoConfig, DRILL_SUFFIX, MOVED_SUFFIX, RESUME_PREFIX};
 pub(crate) use backup::{AwsVariables, BackupConfig, BackupLocation, parse_backup_target, parse_retention};
@@ -48,7 +49,6 @@ pub(crate) use commands::Tool;
 pub use corruption::CorruptionConfig;
 pub use discovery::{Discovery, DiscoveryMethod, DiscoveryService};
 pub(crate) use duration::{parse as parse_duration, parse_command_time};
-pub(crate) use features::{CopyAccess, FeatureConfig};
 pub use ids::new_member as new_member_id;
 use member::IgnoredList;
 pub(crate) use password_file::read as read_password_file;
@@ -86,6 +86,22 @@ pub struct Config {
     /// Whether the metrics include RPC latency (`--metrics=extensive`).
     pub extensive_metrics: bool,
     pub log: LogConfig,
+    pub(crate) backup: Option<BackupConfig>,
+    pub(crate) restore: RestoreConfig,
+    pub(crate) telemetry: TelemetryConfig,
+    /// The memory limit in bytes. `None` means the container's limit or the machine's memory.
+    pub(crate) memory_limit: Option<u64>,
+    pub(crate) serves_ui: bool,
+    /// If set, the metrics report storage usage and load for each child of this key prefix (`--metrics-prefix`).
+    pub(crate) metrics_prefix: Option<String>,
+    pub(crate) clears_nospace_alarm: bool,
+    pub(crate) prefix_quotas: Option<Arc<PrefixQuotas>>,
+    /// How much history `--compact-when-full` retains.
+    pub(crate) retention_when_full: Option<Duration>,
+    pub(crate) root_password_file: Option<NamedFile>,
+    /// Set only when `decklog open` runs the server on a temporary copy of a snapshot or restore point. No flag sets
+    /// this field.
+    pub(crate) copy: Option<CopyAccess>,
     /// The socket on which systemd waits for the readiness notification (`NOTIFY_SOCKET`).
     pub notify_socket: Option<String>,
     /// Warnings to log at startup, for example about flags without effect and unknown environment variables.
@@ -123,7 +139,6 @@ pub struct MemberConfig {
     pub(crate) mixes_with_untested_etcd: bool,
     /// Whether writes are acknowledged without fsync (`--unsafe-no-fsync`).
     pub(crate) skips_wal_fsync: bool,
-    pub(crate) features: FeatureConfig,
     /// Whether to remove all other members from the cluster. Applies only if the data directory already holds a member.
     pub force_new_cluster: bool,
     pub max_learners: usize,
@@ -131,6 +146,14 @@ pub struct MemberConfig {
     pub strict_reconfig_check: bool,
     pub advertise_peer_urls: Vec<Url>,
     pub advertise_client_urls: Vec<Url>,
+}
+
+/// Whether clients may change keys and leases in the temporary copy of a snapshot or restore point that `decklog open`
+/// serves.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CopyAccess {
+    ReadOnly,
+    Writable,
 }
 
 /// A member listed in `--initial-cluster`.
@@ -365,45 +388,48 @@ impl Error {
     }
 }
 
+/// What loading a configuration needs to know about the data directories on disk.
+#[derive(Clone, Copy)]
+pub struct DataDirs<'a> {
+    /// Reports whether a data directory already holds a member.
+    pub is_initialised: &'a dyn Fn(&Path) -> bool,
+    /// Returns the data directory for a member's name, if `--data-dir` is not set.
+    pub default: &'a dyn Fn(&str) -> PathBuf,
+}
+
+impl DataDirs<'static> {
+    /// For the configuration of a new member, whatever is on disk.
+    pub const EMPTY: Self =
+        Self { is_initialised: &|_| false, default: &|name| format!("{name}.decklog").into() };
+}
+
 /// Turns the arguments (without the binary's name) and environment variables into a configuration, or into a text to
-/// print. `is_initialised` reports whether a data directory already holds a member.
+/// print.
 ///
 /// # Errors
 /// See `Error`.
 pub fn load(
     args: Vec<OsString>,
     env: &[(OsString, OsString)],
-    is_initialised: &dyn Fn(&Path) -> bool,
-) -> Result<Invocation, Error> {
-    load_with(args, env, is_initialised, &|name| build::default_data_dir(name, is_initialised))
-}
-
-/// Loads the configuration as `load` does, but lets the caller choose the default data directory. If `--data-dir` is
-/// not set, `default_directory` is called with the member's name.
-pub(crate) fn load_with(
-    args: Vec<OsString>,
-    env: &[(OsString, OsString)],
-    is_initialised: &dyn Fn(&Path) -> bool,
-    default_directory: &dyn Fn(&str) -> PathBuf,
+    dirs: DataDirs<'_>,
 ) -> Result<Invocation, Error> {
     let socket = env.iter().find(|(key, _)| key == "NOTIFY_SOCKET");
     let socket = socket.map(|(_, value)| value.to_string_lossy().into_owned());
     let mut config = match command_line::read(args, env)? {
         ParsedCommandLine::Version => return Ok(Invocation::Print(help::version())),
         ParsedCommandLine::Help => return Ok(Invocation::Print(help::text())),
-        ParsedCommandLine::Values(values) => build::build(values, socket, is_initialised, default_directory)?,
+        ParsedCommandLine::Values(values) => build::build(values, socket, dirs)?,
         ParsedCommandLine::File { path, others_given } => {
             let values = file::read(&path, others_given);
-            let config =
-                values.and_then(|values| build::build(values, socket, is_initialised, default_directory));
+            let config = values.and_then(|values| build::build(values, socket, dirs));
             config.map_err(|error| error.in_file(&path))?
         }
     };
-    command_line::check_protection(&config, env, !is_initialised(&config.data_dir))?;
-    if let Some(source) = &mut config.member.features.restore.source {
+    command_line::check_protection(&config, env, !(dirs.is_initialised)(&config.data_dir))?;
+    if let Some(source) = &mut config.restore.source {
         source.variables = AwsVariables::from_env(env);
     }
-    if let Some(backup) = &mut config.member.features.backup {
+    if let Some(backup) = &mut config.backup {
         backup.variables = AwsVariables::from_env(env);
     }
     Ok(Invocation::Serve(Box::new(config)))

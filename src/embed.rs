@@ -146,7 +146,9 @@ fn configure(directory: &Path, endpoint: &str) -> Result<Config, config::Error> 
         format!("--initial-cluster-token={:x}", rand::random::<u64>()),
     ];
     let flags = flags.map(OsString::from).into();
-    let loaded = config::load_with(flags, &[], &datadir::is_initialised, &|_| directory.to_owned())?;
+    let dirs =
+        config::DataDirs { is_initialised: &datadir::is_initialised, default: &|_| directory.to_owned() };
+    let loaded = config::load(flags, &[], dirs)?;
     let Invocation::Serve(mut config) = loaded else { unreachable!("none of these flags asks for a text") };
     config.listen.peer.clear();
     Ok(*config)
@@ -160,7 +162,8 @@ fn serve(
 ) -> Result<(), Cause> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let mut running = server::start_on(config, process::max_open_files()?, None, Some(socket)).await?;
+        let opened = server::Opened { store: None, listener: Some(socket) };
+        let mut running = server::start(config, process::max_open_files()?, opened).await?;
         ready.send(()).expect("the start waits for this");
         let failure = tokio::select! {
             biased;

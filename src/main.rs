@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use decklog::config::Invocation;
-use decklog::{logging, run_tool, server, terminal};
+use decklog::internal::config::Invocation;
+use decklog::internal::{print, run_tool, server, telemetry};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -18,10 +18,10 @@ fn main() -> ExitCode {
     }
     let env: Vec<_> = std::env::vars_os().collect();
     match server::configure(&binary, &args, &env) {
-        Ok(Invocation::Print(text)) => terminal::print(&text),
+        Ok(Invocation::Print(text)) => print(&text),
         Ok(Invocation::Serve(config)) => server::run(*config),
         Err(error) => {
-            logging::print_exit_reason(&format!("decklog: {error}"));
+            telemetry::print_exit_reason(&format!("decklog: {error}"));
             ExitCode::FAILURE
         }
     }

@@ -17,7 +17,7 @@ pub mod tls;
 pub use dial::{Dialer, Target};
 pub(crate) use http_call::{HttpConnection, collect_response};
 pub use listen::{Acceptor, BindOptions, Listener, bind};
-pub use shared::{DetachedStream, SharedStream};
+pub use shared::SharedStream;
 pub use socket::{DetachedSocket, Socket};
 pub use stream::Stream;
 pub use tls::{Tls, WireProtocol};

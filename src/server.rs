@@ -48,18 +48,12 @@ pub use configure::configure;
 use open::ServerTls;
 pub use open::bootstrap;
 pub(crate) use open::{OpenedStore, membership_of};
-pub use restore::restore;
-pub(crate) use restore::{fill_from_backup, restore_replacing, restore_temporary};
-#[doc(hidden)]
+pub(crate) use restore::{fill_from_backup, restore, restore_temporary};
 pub use run::run;
-#[doc(hidden)]
 pub use startup::note_removal;
 use startup::{EarlyResponders, Startup};
-pub use stop::{RunningServer, StopResult};
+pub use stop::RunningServer;
 pub use tuning::persist_metrics;
-// Aliases for the names that these types had in 0.1.0.
-#[doc(hidden)]
-pub use {RunningServer as Running, StopResult as Ended};
 
 const CHECK_DISK: &str = "; check the disk and start again";
 
@@ -109,6 +103,8 @@ pub enum Error {
     ListenTwice { address: BindAddress, all: BindAddress },
     #[error("cannot start a thread: {0}")]
     Thread(#[from] io::Error),
+    #[error("startup stopped: {0}")]
+    StartupRefused(String),
     #[error("{stage} stopped: {reason}")]
     Stage { stage: &'static str, reason: String },
     #[error(transparent)]
@@ -126,12 +122,6 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns the error for a refused startup. It reuses the `Stage` variant, because adding a variant to this public
-    /// enum would break its users.
-    fn startup_refused(reason: String) -> Self {
-        Self::Stage { stage: "startup", reason }
-    }
-
     fn from_wal(fault: storage::Error) -> Self {
         if matches!(fault, storage::Error::Damaged { .. }) {
             Self::DamagedLog(fault)
@@ -197,31 +187,20 @@ fn listen_remedy(error: &io::Error) -> &'static str {
     }
 }
 
+/// Resources that the caller of `start` has already opened.
+#[derive(Default)]
+pub struct Opened {
+    /// The data directory's store, if `restore_temporary` has left it open.
+    pub(crate) store: Option<OpenedStore>,
+    /// The socket for one of the configured addresses.
+    pub(crate) listener: Option<net::Listener>,
+}
+
 /// Opens the data directory and starts serving. `max_open_files` is this process's open file limit.
 ///
 /// # Errors
 /// See `Error`. Listeners are opened before the data directory, so a port in use leaves the data untouched.
-pub async fn start(config: Config, max_open_files: usize) -> Result<RunningServer, Error> {
-    start_with(config, max_open_files, None).await
-}
-
-/// Starts a server as `start` does. `restored` is the data directory's store, if `restore_temporary` has left it open.
-pub(crate) async fn start_with(
-    config: Config,
-    max_open_files: usize,
-    restored: Option<OpenedStore>,
-) -> Result<RunningServer, Error> {
-    start_on(config, max_open_files, restored, None).await
-}
-
-/// Starts a server, optionally with resources that the caller has already opened: `restored` is the data directory's
-/// store, and `bound` is the socket for one of the configured addresses.
-pub(crate) async fn start_on(
-    mut config: Config,
-    max_open_files: usize,
-    restored: Option<OpenedStore>,
-    bound: Option<net::Listener>,
-) -> Result<RunningServer, Error> {
+pub async fn start(mut config: Config, max_open_files: usize, given: Opened) -> Result<RunningServer, Error> {
     startup::check_standby_flag(&config)?;
     let memory_limit = tuning::set_memory_limit(&config);
     let server_tls = ServerTls {
@@ -236,7 +215,7 @@ pub(crate) async fn start_on(
     stages::check_root_password_file(&config)?;
     let backup = CheckedBackup::of(&config)?;
     let observers = observers::open(&config)?;
-    let listeners = open::listeners(&config.listen, &server_tls, bound)?;
+    let listeners = open::listeners(&config.listen, &server_tls, given.listener)?;
     let metrics = Metrics::new(config.extensive_metrics);
     let mut startup = Startup::new(&config, &server_tls.peers, metrics.clone());
     let early = EarlyResponders::start(&listeners, &metrics, &startup.status, &config)?;
@@ -246,7 +225,7 @@ pub(crate) async fn start_on(
         config.member = discovery::find(&config.name, &config.member, discovery).await?;
         config.listen.check_separate_addresses()?;
     }
-    let opened = startup.open(&config, &server_tls, restored).await?;
+    let opened = startup.open(&config, &server_tls, given.store).await?;
     // Check the addresses again. After the first startup, only the stored membership shows whether there are other
     // voters; the flags do not.
     if !opened.node.is_only_voter() {
@@ -257,6 +236,6 @@ pub(crate) async fn start_on(
     observers::log_build();
     let stages = stages::start(&config, opened, (server_tls, tokens, backup), observers, &startup)?;
     drop(early.for_others);
-    let limits = ConnectionLimits::with_memory_limit(max_open_files, memory_limit);
+    let limits = ConnectionLimits::new(max_open_files, memory_limit);
     stages.serve(&config, listeners, limits, (startup, early.for_clients)).await
 }

@@ -34,7 +34,7 @@ use crate::state::alarm::Alarms;
 use crate::state::auth::Auth;
 use crate::state::lease::Leases;
 use crate::state::members::{Members, Membership};
-use crate::state::mvcc::{Error, Keyspace, LeasedKeys, RecoveredIndex, RecoveredKeyspace};
+use crate::state::mvcc::{Error, Keyspace, RecoveredKeyspace};
 use crate::storage::{self, Store, TableWrite};
 
 /// All replicated state except the key space. Only `apply` changes it. Cheap to clone; all clones share one state.
@@ -113,32 +113,18 @@ impl ReplicatedState {
     /// A disk error, or corrupt data.
     pub fn recover(store: Arc<dyn Store>) -> Result<(Self, bool), Error> {
         let recovered = Keyspace::recover(store.clone())?;
-        Ok(Self::with_tables(recovered, &*store)?)
-    }
-
-    /// Loads the tables from `store`, and combines them with an already recovered key space. Also returns whether there
-    /// is an unfinished compaction.
-    ///
-    /// # Errors
-    /// A disk error, or corrupt data.
-    pub fn with_tables(
-        recovered: RecoveredKeyspace,
-        store: &dyn Store,
-    ) -> Result<(Self, bool), storage::Error> {
-        let RecoveredKeyspace { keyspace, attachments, compaction_is_open } = recovered;
-        let leased_keys = LeasedKeys::from_attachments(&attachments);
-        Self::from_index(RecoveredIndex { keyspace, leased_keys, compaction_is_open }, store)
+        Ok(Self::from_index(recovered, &*store)?)
     }
 
     /// Loads the tables from `store`, and combines them with a recovered key index. Also returns whether there is an
     /// unfinished compaction.
     pub(crate) fn from_index(
-        index: RecoveredIndex,
+        index: RecoveredKeyspace,
         store: &dyn Store,
     ) -> Result<(Self, bool), storage::Error> {
-        let RecoveredIndex { keyspace, leased_keys, compaction_is_open } = index;
+        let RecoveredKeyspace { keyspace, leased_keys, compaction_is_open } = index;
         let tables = Tables {
-            leases: Leases::with_keys(store, leased_keys)?,
+            leases: Leases::recover(store, leased_keys)?,
             alarms: Alarms::recover(store)?,
             members: Members::new(Membership::of_store(store)?),
             auth: Auth::recover(store)?,

@@ -30,27 +30,17 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-pub use access::{LOST_AND_FOUND, check_writable};
-#[doc(hidden)]
+pub use access::check_writable;
 pub use blocks::fuzzing;
 pub use engine::panics_are_caught_here;
 pub(crate) use etcd_versions::EtcdVersions;
 pub(crate) use hang_detector::{HangDetector, WatchedThread};
-#[doc(hidden)]
 pub use memory::MemoryStore;
-pub(crate) use removal::{Effort, Removal};
+pub use removal::{Effort, Removal};
 pub(crate) use store::available_memory;
 pub use store::{DiskStore, DiskStoreOptions};
-// Aliases for the names that release 0.1.0 exported.
-#[doc(hidden)]
-pub use {PairSlice as FoundPair, StoreBatch as Round, VisitPair as FoundPairs};
 
-use crate::base::ids::{FullRevision, LogPosition, Revision};
-
-#[deprecated(since = "0.2.0", note = "use `DiskStore`")]
-pub type SledStore = DiskStore;
-#[deprecated(since = "0.2.0", note = "use `DiskStoreOptions`")]
-pub type SledOptions = DiskStoreOptions;
+use crate::base::ids::{FullRevision, LogPosition};
 
 /// An I/O error or data corruption. Looking up data that does not exist is not an error: such methods return an
 /// `Option`.
@@ -164,7 +154,7 @@ pub type VisitPair<'a> = dyn FnMut(Option<PairSlice<'_>>) + 'a;
 /// A deferred integrity check of a copy of the embedded database's rows, which may run on any thread. Returns `true` if
 /// the rows are intact, `false` if the copy could not be made or opened (usually for lack of space), and `Damaged` if
 /// they are corrupt.
-type RowCheck = Box<dyn FnOnce() -> Result<bool, Error> + Send>;
+pub type RowCheck = Box<dyn FnOnce() -> Result<bool, Error> + Send>;
 
 /// A callback that receives the key and value of a database row.
 type VisitRow<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), Error> + 'a;
@@ -199,15 +189,9 @@ pub trait Store: Send + Sync + 'static {
     fn visit_ascending(
         &self,
         wanted: &[FullRevision],
-        _fills_cache: bool,
+        fills_cache: bool,
         found: &mut VisitPair<'_>,
-    ) -> Result<(), Error> {
-        for at in wanted {
-            let change = self.read(*at)?;
-            found(change.as_ref().map(|change| PairSlice::alone(&change.pair)));
-        }
-        Ok(())
-    }
+    ) -> Result<(), Error>;
 
     /// Visits the changes in `from..to` in ascending order, until `visit` breaks.
     fn scan(
@@ -220,63 +204,20 @@ pub trait Store: Send + Sync + 'static {
     /// Returns all rows of a small table, in key order.
     fn table(&self, table: Table) -> Result<Vec<(Bytes, Bytes)>, Error>;
 
-    /// Removes the changes in `from..=through` for which `keep` returns `false`. One call examines about `limit`
-    /// changes, and returns the `from` for the next call, or `None` when finished. An interrupted removal can be
-    /// repeated.
-    fn retain(
-        &self,
-        from: FullRevision,
-        through: Revision,
-        limit: usize,
-        keep: &mut dyn FnMut(&StoredChange) -> bool,
-    ) -> Result<Option<FullRevision>, Error>;
-
-    /// Removes the changes in `from..=through` for which `keep` returns `false`, as `retain` does, but only within
-    /// `ranges`, which must be sorted and must not overlap. Changes outside the ranges are kept without calling `keep`,
-    /// and need not be read.
-    fn retain_within(
-        &self,
-        ranges: &[Range<Revision>],
-        from: FullRevision,
-        through: Revision,
-        limit: usize,
-        keep: &mut dyn FnMut(&StoredChange) -> bool,
-    ) -> Result<Option<FullRevision>, Error> {
-        let full =
-            |range: &Range<Revision>| FullRevision::start_of(range.start)..FullRevision::start_of(range.end);
-        let ranges: Vec<_> = ranges.iter().map(full).collect();
-        self.remove(&Removal { ranges: &ranges, from, through, limit, effort: Effort::Full }, keep)
-    }
-
-    /// Removes the changes within `removal.ranges` for which `keep` returns `false`, and returns where the next call
-    /// continues. Unlike in `retain_within`, a range may end in the middle of a main revision.
-    #[doc(hidden)]
+    /// Removes the changes within `removal.ranges` for which `keep` returns `false`. Returns the `from` for the next
+    /// call, or `None` when finished. An interrupted removal can be repeated.
     fn remove(
         &self,
         removal: &Removal<'_>,
         keep: &mut dyn FnMut(&StoredChange) -> bool,
-    ) -> Result<Option<FullRevision>, Error> {
-        let Removal { from, through, limit, .. } = *removal;
-        self.retain(from, through, limit, &mut |change| !removal.covers(change.at) || keep(change))
-    }
-
-    /// Reads about 1 MiB of changes to verify their checksums. Start with `FullRevision::default()`. Returns the `from`
-    /// for the next call, or `None` when finished.
-    ///
-    /// # Errors
-    /// `Damaged`; I/O errors.
-    fn verify(&self, from: FullRevision) -> Result<Option<FullRevision>, Error> {
-        scan_chunk(self, from..FullRevision::start_of(Revision(i64::MAX)), &mut |_| {})
-    }
+    ) -> Result<Option<FullRevision>, Error>;
 
     /// Verifies about `bytes` of changes by reading them from the device, bypassing the page cache. Returns the `from`
     /// for the next call, or `None` when finished. Only the writer thread may call this method.
     ///
     /// # Errors
     /// `Damaged`; I/O errors.
-    fn scrub(&self, _from: FullRevision, _bytes: u64) -> Result<Option<FullRevision>, Error> {
-        Ok(None)
-    }
+    fn scrub(&self, from: FullRevision, bytes: u64) -> Result<Option<FullRevision>, Error>;
 
     /// Verifies that a restart would find all database rows intact on the device, and rewrites them if not. Returns
     /// `false` if the check was skipped, usually for lack of space for a temporary copy. Calls `on_progress` after each
@@ -284,54 +225,35 @@ pub trait Store: Send + Sync + 'static {
     ///
     /// # Errors
     /// `Damaged` if the rows cannot be rewritten; `Full`; I/O errors.
-    fn scrub_rows(&self, _on_progress: &dyn Fn()) -> Result<bool, Error> {
-        Ok(true)
-    }
+    fn scrub_rows(&self, on_progress: &dyn Fn()) -> Result<bool, Error>;
 
     /// Copies the database rows from the device, and returns a check that verifies the copy. The writer thread only
     /// does the copying, so the check can run on another thread. Unlike `scrub_rows`, it does not rewrite corrupt rows.
     ///
     /// # Errors
     /// `Full`; I/O errors.
-    #[doc(hidden)]
-    fn copy_rows(&self, _on_progress: &dyn Fn()) -> Result<RowCheck, Error> {
-        Ok(Box::new(|| Ok(true)))
-    }
+    fn copy_rows(&self, on_progress: &dyn Fn()) -> Result<RowCheck, Error>;
 
     /// Retries a read that failed with corruption on a reader thread, so that the writer thread learns of the
     /// corruption if it persists.
     ///
     /// # Errors
     /// `Damaged`.
-    fn check_reads(&self) -> Result<(), Error> {
-        Ok(())
-    }
+    fn check_reads(&self) -> Result<(), Error>;
 
     /// Runs one step of an eviction pass, which drops cached data that has not been read since the previous pass.
     /// Returns `true` if the pass is unfinished, so the next call should follow soon. After `false`, the next call
     /// starts a new pass.
-    fn evict_unread(&self) -> bool {
-        false
-    }
-
-    /// Reclaims some of the disk space that changes removed by `retain` still occupy. Returns `false` if there was
-    /// nothing to do. Only the writer thread may call this method.
-    fn free_deferred_space(&self) -> bool {
-        false
-    }
+    fn evict_unread(&self) -> bool;
 
     /// Runs one step of reclaiming the space of removed changes in block files. Returns `false` if there was nothing to
-    /// do. Unlike `free_deferred_space`, it returns errors. It also expects the caller to verify the stored values
-    /// after startup, and to report its progress through `note_verified`.
-    #[doc(hidden)]
-    fn clean(&self) -> Result<bool, Error> {
-        Ok(self.free_deferred_space())
-    }
+    /// do. Frees nothing until `note_verified` has reported that all values were verified after startup. Only the writer
+    /// thread may call this method.
+    fn clean(&self) -> Result<bool, Error>;
 
     /// Records that all values before revision `next` have been read and verified since startup. `None` means all
     /// values.
-    #[doc(hidden)]
-    fn note_verified(&self, _next: Option<FullRevision>) {}
+    fn note_verified(&self, next: Option<FullRevision>);
 
     fn sizes(&self) -> Sizes;
 
@@ -343,9 +265,7 @@ pub trait Store: Send + Sync + 'static {
     fn check_space(&self, bytes: u64) -> Result<(), Error>;
 
     /// Checks whether the disk is nearly full. If so, callers should accept no more data than the store can write soon.
-    fn is_nearly_full(&self) -> bool {
-        false
-    }
+    fn is_nearly_full(&self) -> bool;
 
     /// Turns a staged store (one that is being populated, for example from a snapshot) into the live store that startup
     /// opens, and removes the files of the old store. Does nothing if this store is already live.

@@ -16,16 +16,13 @@ use bytes::{Buf, BufMut, Bytes};
 use prost::DecodeError;
 use prost::encoding::{self, DecodeContext, WireType};
 
-pub use codec::{MessageCodec, MessageDecoder, MessageEncoder};
+pub use codec::{MessageCodec, MessageDecoder};
 pub use outgoing_message::{LONG_BYTES, MessageTooLong, OutgoingMessage, PairReader, checked_len};
 pub use pair_fields::{PairFields, field_len};
 pub(crate) use pair_view::PairView;
 pub use raw_codec::RawCodec;
 pub use reply::Reply;
 pub use watch_piece::WatchPiece;
-// Aliases that keep the library names from release 0.1.0 working.
-#[doc(hidden)]
-pub use {OutgoingMessage as LongAnswer, field_len as framed_pair_len};
 
 /// The length of a gRPC message prefix: one byte for the compression flag, and four for the length.
 pub const PREFIX_BYTES: usize = 5;
@@ -49,24 +46,6 @@ pub struct KeyValue {
     pub version: i64,
     #[prost(bytes = "bytes", tag = "5")]
     pub value: Bytes,
-    #[prost(int64, tag = "6")]
-    pub lease: i64,
-}
-
-/// A `KeyValue` with reusable buffers, for decoding many key-value pairs in sequence. The encoded pairs may omit their
-/// values.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct PairBuffer {
-    #[prost(bytes = "vec", tag = "1")]
-    pub key: Vec<u8>,
-    #[prost(int64, tag = "2")]
-    pub create_revision: i64,
-    #[prost(int64, tag = "3")]
-    pub mod_revision: i64,
-    #[prost(int64, tag = "4")]
-    pub version: i64,
-    #[prost(bytes = "vec", tag = "5")]
-    pub value: Vec<u8>,
     #[prost(int64, tag = "6")]
     pub lease: i64,
 }

@@ -5,8 +5,8 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use decklog::wire::etcdserverpb::PutRequest;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::PutRequest;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 use futures_util::future::try_join_all;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};

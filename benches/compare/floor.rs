@@ -10,10 +10,11 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use bytes::Bytes;
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::request_op::Request as Operation;
-use decklog::wire::etcdserverpb::watch_request::RequestUnion;
-use decklog::wire::{EncodedEvent, EncodedKeyValue, Event, EventType, KeyValue, MessageCodec};
+use decklog::internal::wire::etcdserverpb::request_op::Request as Operation;
+use decklog::internal::wire::etcdserverpb::watch_request::RequestUnion;
+use decklog::internal::wire::{
+    EncodedEvent, EncodedKeyValue, Event, EventType, KeyValue, MessageCodec, etcdserverpb as pb,
+};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;

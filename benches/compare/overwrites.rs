@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use decklog::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb as pb;
 use serde_json::json;
 
 use crate::figures::figure;

@@ -3,7 +3,7 @@
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
-use decklog::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb as pb;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tonic::Status;

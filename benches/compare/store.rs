@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use decklog::wire::etcdserverpb::RangeRequest;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::RangeRequest;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 use futures_util::future::try_join_all;
 use serde_json::json;
 

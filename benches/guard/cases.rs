@@ -14,7 +14,7 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use decklog::wire::etcdserverpb::PutRequest;
+use decklog::internal::wire::etcdserverpb::PutRequest;
 use machine::StateMachine;
 
 use crate::counter::Counter;

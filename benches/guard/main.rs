@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use counter::Counter;
-use decklog::bench::baseline::{Baseline, Count};
+use decklog::internal::baseline::{Baseline, Count};
 
 /// The flags with which this binary reruns itself under valgrind. `ALL` is followed by a directory, and `ONLY` by a
 /// case name and a directory.

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use decklog::bench::baseline::Count;
+use decklog::internal::baseline::Count;
 
 /// Environment variables that make the counts reproducible across machines and runs. No other variable except PATH is
 /// passed on.

@@ -8,8 +8,8 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use decklog::bench::baseline::Count;
-use decklog::wire::etcdserverpb::RangeRequest;
+use decklog::internal::baseline::Count;
+use decklog::internal::wire::etcdserverpb::RangeRequest;
 use prost::Message;
 
 use crate::launch::Launch;

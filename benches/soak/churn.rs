@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use decklog::net::Dialer;
+use decklog::internal::net::Dialer;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;

@@ -1,8 +1,8 @@
 //! Checks the memory of idle members with many long-TTL leases. Every five minutes, and at a clean shutdown, the leader
 //! checkpoints the remaining TTL of each lease, so all members rewrite the whole lease table.
 
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest};
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest};
 use tokio::task::JoinSet;
 
 use crate::level::MIB;

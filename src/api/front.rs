@@ -27,11 +27,8 @@ mod write_batching;
 
 pub(crate) use body::{ENCODING, decompress};
 pub use gateway::PATHS as GATEWAY_PATHS;
-#[doc(hidden)]
 pub use gateway::encoding::encode as encode_json;
 pub(crate) use protocol_detection::DetectedProtocol;
-#[doc(hidden)]
 pub use protocol_detection::detect as detect_protocol;
 pub(crate) use txn_size::TxnSize;
-pub use unary_calls::call as answer_call;
 pub(crate) use write_batching::{batch_client_writes, batch_writes};

@@ -45,7 +45,6 @@ pub(super) type PartSink<'a> = dyn FnMut(&[u8]) -> Result<(), Error> + 'a;
 
 /// The metadata of a full backup, stored unencrypted in the header of its manifest.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(expecting = "struct BaseHeader")]
 pub(crate) struct FullBackupHeader {
     /// Digest of the change log segment at whose end the full backup was taken. The next three fields are copied from
     /// that segment's header.

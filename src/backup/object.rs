@@ -30,7 +30,6 @@ const TAIL_BYTES: usize = 64;
 /// The JSON header of a backup object. `about` holds the metadata specific to the kind of object, such as a segment or
 /// a manifest.
 #[derive(Serialize, Deserialize)]
-#[serde(expecting = "struct Head")]
 struct ObjectHeader<A> {
     name: String,
     /// Size of the content before compression.

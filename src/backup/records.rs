@@ -46,7 +46,6 @@ const TRUNCATED: &str = "a record is truncated";
 
 /// Identifies the state of the cluster after one raft log entry.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-#[serde(expecting = "struct Moment")]
 pub(crate) struct RestorePoint {
     pub index: u64,
     pub term: u64,

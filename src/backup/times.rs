@@ -46,7 +46,6 @@ pub(crate) struct SegmentTimes {
 
 /// Two consecutive restore points with reliable timestamps, where `after` has an earlier timestamp than `before`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-#[serde(expecting = "struct Setback")]
 pub(crate) struct ClockRegression {
     pub before: RestorePoint,
     pub after: RestorePoint,

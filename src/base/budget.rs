@@ -23,7 +23,8 @@ use parking_lot::Mutex;
 use prometheus::{HistogramVec, IntCounterVec};
 use tokio::sync::Notify;
 
-pub(crate) use account::{Account, ClientTransfer};
+pub use account::Account;
+pub(crate) use account::ClientTransfer;
 use allowance::Allowance;
 pub(crate) use permit::{Permit, WritePermit};
 

@@ -39,11 +39,6 @@ impl ReplyQueue {
         Self(CURRENT_QUEUE.with_borrow(Clone::clone))
     }
 
-    #[deprecated(since = "0.2.0", note = "use `current`")]
-    pub fn here() -> Self {
-        Self::current()
-    }
-
     /// Creates the queue of the calling thread, and delivers its replies until the future is dropped.
     pub async fn run() {
         let shared = Arc::new(Queue::default());

@@ -14,7 +14,6 @@ mod etcd;
 mod failure_log;
 mod foreign;
 mod frames;
-#[doc(hidden)]
 pub mod fuzzing;
 mod handshake;
 mod inbound;

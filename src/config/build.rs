@@ -1,12 +1,13 @@
 //! Builds a `Config` from the raw flag values, and validates their meaning.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use super::values::Values;
 use super::{
-    AutoCompaction, Config, Discovery, Error, LimitConfig, ListenConfig, LogConfig, RaftConfig,
-    StorageConfig, Url, WarnConfig, auth, auto, corruption, duration, member, telemetry, tls,
+    AutoCompaction, Config, DataDirs, Discovery, Error, LimitConfig, ListenConfig, LogConfig, RaftConfig,
+    StorageConfig, Url, WarnConfig, auth, auto, backup, corruption, duration, member, quotas, restore, size,
+    telemetry, tls,
 };
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
@@ -25,14 +26,9 @@ const DEFAULT_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_ELECTION_MILLIS: u64 = 50_000;
 
-/// Builds the configuration. `is_initialised` reports whether a data directory already holds a member. In that case the
-/// bootstrap and discovery flags are ignored, except with `--initial-cluster-state=auto`.
-pub fn build(
-    mut values: Values,
-    notify_socket: Option<String>,
-    is_initialised: &dyn Fn(&Path) -> bool,
-    default_directory: &dyn Fn(&str) -> PathBuf,
-) -> Result<Config, Error> {
+/// Builds the configuration. If the data directory already holds a member, the bootstrap and discovery flags are
+/// ignored, except with `--initial-cluster-state=auto`.
+pub fn build(mut values: Values, notify_socket: Option<String>, dirs: DataDirs<'_>) -> Result<Config, Error> {
     let bootstrap_flags = ["initial-cluster", "discovery-srv", "discovery-endpoints"];
     if bootstrap_flags.iter().filter(|flag| values.is_given(flag)).count() > 1 {
         return Err(Error::SeveralBootstraps);
@@ -40,16 +36,17 @@ pub fn build(
     let name = values.text("name").to_owned();
     let data_dir = match values.is_given("data-dir") {
         true => PathBuf::from(values.text("data-dir")),
-        false => default_directory(&name),
+        false => (dirs.default)(&name),
     };
+    let is_initialised = (dirs.is_initialised)(&data_dir);
     // With `--initial-cluster-state=auto`, keep the bootstrap flags even if the member has data, because a removed
     // member needs them to rejoin.
     let mut ignored_list = None;
-    if is_initialised(&data_dir) && !auto::is_enabled(&values) {
+    if is_initialised && !auto::is_enabled(&values) {
         ignored_list = member::IgnoredList::of(&values);
         values.drop_bootstrap_flags();
     }
-    if !is_initialised(&data_dir) {
+    if !is_initialised {
         values.check_new_data_dir(&data_dir)?;
     }
     values.check_flag_effects()?;
@@ -92,20 +89,23 @@ pub fn build(
         warn: WarnConfig { apply: values.duration("warning-apply-duration") },
         extensive_metrics: choice(&values, "metrics", &["basic", "extensive"])? == "extensive",
         log: log(&values)?,
+        backup: backup::build(&values)?,
+        restore: restore::build(&values)?,
+        telemetry: telemetry::build(&values)?,
+        memory_limit: memory_limit(&values)?,
+        serves_ui: serves_ui(&values)?,
+        metrics_prefix: Some(values.text("metrics-prefix").to_owned()).filter(|prefix| !prefix.is_empty()),
+        clears_nospace_alarm: values.bool("clear-nospace-alarm"),
+        prefix_quotas: quotas::prefix_quotas(&values)?,
+        retention_when_full: quotas::retention_when_full(&values)?,
+        root_password_file: auth::root_password_file(&values),
+        copy: None,
         notify_socket,
         warnings: values.warnings,
         name,
         data_dir,
         wal_dir,
     })
-}
-
-/// Returns `NAME.decklog`, or `NAME.etcd` if only that directory holds a member. An etcd member that ran without
-/// `--data-dir` thus keeps its directory.
-pub(super) fn default_data_dir(name: &str, is_initialised: &dyn Fn(&Path) -> bool) -> PathBuf {
-    let [decklog_dir, etcd_dir] =
-        ["decklog", "etcd"].map(|extension| PathBuf::from(format!("{name}.{extension}")));
-    if !is_initialised(&decklog_dir) && is_initialised(&etcd_dir) { etcd_dir } else { decklog_dir }
 }
 
 /// Returns the entry of `choices` that equals the flag's value, ignoring case.
@@ -210,6 +210,30 @@ fn limits(values: &mut Values) -> Result<LimitConfig, Error> {
     let as_size = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
     let max_txn_ops = as_size(positive(values, "max-txn-ops")?);
     Ok(LimitConfig { max_txn_ops, max_request_bytes: as_size(request), quota_bytes })
+}
+
+fn serves_ui(values: &Values) -> Result<bool, Error> {
+    const FLAG: &str = "enable-grpc-gateway";
+    if values.bool("enable-ui") && !values.bool(FLAG) {
+        return Err(
+            values.invalid(FLAG, "the console requires the JSON gateway; enable it, or use decklog ui")
+        );
+    }
+    Ok(values.bool("enable-ui"))
+}
+
+fn memory_limit(values: &Values) -> Result<Option<u64>, Error> {
+    const FLAG: &str = "memory-limit";
+    const MIN_BYTES: u64 = 64 << 20;
+    match size::parse(values.text(FLAG)) {
+        Some(0) => Ok(None),
+        Some(bytes @ MIN_BYTES..) => Ok(Some(bytes)),
+        Some(_) => {
+            Err(values.invalid(FLAG, "it must be at least 64MiB; a number without a unit means bytes"))
+        }
+        None if values.text(FLAG).trim().is_empty() => Ok(None),
+        None => Err(values.invalid(FLAG, "it must be an amount of memory, such as 512MiB or 2GB")),
+    }
 }
 
 fn storage(values: &Values) -> StorageConfig {

@@ -143,8 +143,7 @@ pub(super) fn check_protection(
     is_new: bool,
 ) -> Result<(), Error> {
     let names = || env.iter().filter(|(_, value)| !value.is_empty()).filter_map(|(name, _)| name.to_str());
-    let features = &config.member.features;
-    if features.backup.as_ref().is_some_and(|backup| backup.key_file.is_none())
+    if config.backup.as_ref().is_some_and(|backup| backup.key_file.is_none())
         && let Some(name) =
             names().find(|name| looks_like_backup_key(name) && variable_warning(name).is_some())
     {
@@ -154,7 +153,7 @@ pub(super) fn check_protection(
     // whose scripts create them, set BITNAMI_APP_NAME.
     if is_new
         && !(config.member.joins || config.member.rejoins)
-        && features.root_password_file.is_none()
+        && config.root_password_file.is_none()
         && names().all(|name| name != "BITNAMI_APP_NAME")
         && let Some(name) = names().find(|name| BITNAMI_PASSWORDS.contains(name))
     {

@@ -5,9 +5,6 @@ mod old;
 mod own;
 
 pub use old::FLAGS as OLD;
-// `Use` is the name under which release 0.1.0 exported `FlagEffect`.
-#[doc(hidden)]
-pub use FlagEffect as Use;
 
 use FlagEffect::{Honoured, Ignored, Refused};
 use Kind::{Bool, Duration, Signed, Text, Unsigned, Urls};

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use super::build::choice;
 use super::values::Values;
-use super::{Error, InitialMember, MemberConfig, Setting, Url, auto, features, ids};
+use super::{Error, InitialMember, MemberConfig, Setting, Url, auto, ids};
 
 const STATES: &[&str] = &["new", "existing", "auto"];
 
@@ -68,7 +68,6 @@ pub fn build(values: &Values, name: &str, ignored_list: Option<IgnoredList>) -> 
         rejoins: values.bool("rejoin"),
         skips_wal_fsync: values.bool("unsafe-no-fsync"),
         mixes_with_untested_etcd: values.bool("mix-with-untested-etcd"),
-        features: features::build(values)?,
         promote_when_ready: match values.is_given("promote-when-ready") {
             true => values.bool("promote-when-ready"),
             false => auto.is_some() && !is_standby,

@@ -36,7 +36,7 @@ pub(crate) struct TelemetryConfig {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RotationConfig {
+pub struct RotationConfig {
     pub max_bytes: u64,
     /// The maximum age of rotated files in days. 0 means no limit.
     pub max_days: u64,

@@ -113,10 +113,6 @@ impl TlsConfig {
     pub(crate) fn requires_client_certificates(&self) -> bool {
         self.client_cert_auth || self.trusted_ca.is_some()
     }
-
-    pub fn serves(&self) -> bool {
-        !matches!(self.identity, CertificateSource::None)
-    }
 }
 
 impl NamedFile {

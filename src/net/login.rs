@@ -41,17 +41,6 @@ impl UserArguments {
             None => Some(user.split_once(':').unwrap_or((user, ""))),
         }
     }
-
-    /// Logs in, and returns the token. Returns `None` if no user is set, or if authentication is not enabled.
-    ///
-    /// # Errors
-    /// The error of the server.
-    pub async fn log_in(&self, server: &Channel) -> Result<Option<Token>, Status> {
-        match self.split() {
-            Some((name, password)) => log_in(server, name, password).await,
-            None => Ok(None),
-        }
-    }
 }
 
 /// Logs in, and returns the token. Returns `None` if authentication is not enabled, in which case calls need no token.

@@ -9,7 +9,6 @@ mod certificate;
 mod chain;
 mod expiry;
 pub(crate) mod files;
-#[doc(hidden)]
 pub mod fuzzing;
 mod p521;
 mod self_signed;

@@ -29,7 +29,7 @@ use crate::wire::log::auth_change;
 pub(crate) use effects::{AppliedEffects, AppliedEntry};
 use etcd::EtcdRules;
 pub(crate) use etcd::EtcdSettings;
-pub(crate) use observer::{CommandObserver, Unobserved};
+pub use observer::{CommandObserver, Unobserved};
 
 /// The number of leaves of the key index that each `prune` call processes during a compaction.
 const PRUNED_LEAVES_PER_BATCH: usize = 64;
@@ -132,7 +132,7 @@ impl Applier {
     }
 
     /// Applies one entry, and returns the outcomes in the order of its commands. An entry at or below the current
-    /// position is skipped. `on_result` is called for each command with its name and result.
+    /// position is skipped. `observer` sees each command before it runs, and its result afterwards.
     ///
     /// # Errors
     /// The entry cannot be decoded or applied, or the store has failed. The process must then stop.
@@ -140,18 +140,7 @@ impl Applier {
         &mut self,
         position: LogPosition,
         data: &Bytes,
-        on_result: &mut dyn FnMut(&'static str, &CommandResult),
-    ) -> Result<Vec<CommandResult>, Error> {
-        self.apply_observed(position, data, on_result)
-    }
-
-    /// Applies one entry and returns its outcomes, as `apply` does. `observer` sees each command before it runs, and
-    /// its result afterwards.
-    pub(crate) fn apply_observed(
-        &mut self,
-        position: LogPosition,
-        data: &Bytes,
-        observer: &mut (impl CommandObserver + ?Sized),
+        observer: &mut impl CommandObserver,
     ) -> Result<Vec<CommandResult>, Error> {
         if position.index <= self.position.index {
             return Ok(Vec::new());
@@ -182,7 +171,7 @@ impl Applier {
         position: LogPosition,
         batch: Batch,
         outcomes: &mut Vec<CommandResult>,
-        observer: &mut (impl CommandObserver + ?Sized),
+        observer: &mut impl CommandObserver,
     ) -> Result<(), mvcc::Error> {
         for command in batch.commands {
             observer.before(position.index, MemberId(batch.proposer), &command);
@@ -202,7 +191,7 @@ impl Applier {
         name: &'static str,
         result: Result<Outcome, Failure>,
         outcomes: &mut Vec<CommandResult>,
-        observer: &mut (impl CommandObserver + ?Sized),
+        observer: &mut impl CommandObserver,
     ) -> Result<(), mvcc::Error> {
         let outcome = match result {
             Ok(outcome) => Ok(outcome),
@@ -216,16 +205,16 @@ impl Applier {
     }
 
     /// Applies an entry for which no client is waiting, such as one proposed by another member or before a restart. The
-    /// checks and effects are those of `apply_observed`, but no key-value pairs are read for the responses. Otherwise,
+    /// checks and effects are those of `apply`, but no key-value pairs are read for the responses. Otherwise,
     /// a response too large for memory could crash every member, and again at every restart.
     pub(crate) fn apply_without_caller(
         &mut self,
         position: LogPosition,
         data: &Bytes,
-        observer: &mut (impl CommandObserver + ?Sized),
+        observer: &mut impl CommandObserver,
     ) -> Result<(), Error> {
         self.caller = Caller::Absent;
-        let outcomes = self.apply_observed(position, data, observer);
+        let outcomes = self.apply(position, data, observer);
         self.caller = Caller::Waiting;
         outcomes.map(drop)
     }

@@ -50,16 +50,18 @@ pub(crate) use event_loop::DirectApply;
 pub(crate) use event_loop::tests::idle_loop;
 pub use event_loop::{Committed, Loop, LoopOptions, LoopParts, Stopper, Transport};
 pub(crate) use extensions::adapt_for_etcd;
-pub use handle::{Handle, SubmittedCommand};
+pub use handle::Handle;
 pub(crate) use health::RemoteLeader;
 pub(crate) use log::check_wal_matches_store;
-pub use log::{BEGINNING, FinishedLogRead, LogRead, LogTimers, RaftLog};
+pub use log::{BEGINNING, LogTimers, RaftLog};
+#[cfg(test)]
+pub(crate) use log::{FinishedLogRead, LogRead};
 pub(crate) use message::is_vote;
 pub use message::{BadMessage, from_wire, to_wire};
-pub use node::{CommittedEntry, Error, KeptLogLimit, Network, Node, NodeOptions, Step};
+pub use node::{CommittedEntry, Error, Network, Node, NodeOptions};
 pub use progress::Progress;
 pub use proposal::{Proposal, Replies};
-pub use read_index::{GrantedReads, ReadReply};
+pub use read_index::ReadReply;
 pub use recovery::{
     NeededSnapshot, changes_after, force_new_cluster, needed_snapshot, removed_after, restart_after,
 };

@@ -23,10 +23,10 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 
-pub use hub::{Hub, HubLimits, HubOptions};
+pub use hub::{HubLimits, HubOptions};
 pub(crate) use shared_events::SharedEvents;
 pub use stream::{HubHandle, StreamRequests, StreamResponses};
-pub use thread::{HubInput, HubThread, WatchBatch, connect};
+pub use thread::{HubInput, HubThread, connect};
 
 use crate::base::budget::Permit;
 use crate::base::ids::Revision;
@@ -121,9 +121,9 @@ pub enum HubResponse {
 /// until the response is dropped.
 #[derive(Debug)]
 pub struct QueuedResponse {
-    pub answer: HubResponse,
+    pub(crate) answer: HubResponse,
     /// Events that are shared with other watchers' responses. If set, `answer` has no events until
-    /// `StreamResponses::poll_next` copies these into it.
+    /// `into_response` copies these into it.
     pub(crate) shared: Option<Arc<SharedEvents>>,
     _permit: Option<OwnedSemaphorePermit>,
 }

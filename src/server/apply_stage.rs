@@ -95,7 +95,7 @@ impl ApplyStage {
         let (started, commands) = (Instant::now(), entries.len());
         self.observer.start_batch(started, &self.applier);
         let (batch, observer) = self.next_batch(more_is_queued);
-        batch.apply_observed(entries, observer)?;
+        batch.apply(entries, observer)?;
         self.observer.finish_batch(&mut self.applier);
         let took = started.elapsed();
         if took > self.warn_after && commands > 0 {

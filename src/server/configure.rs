@@ -22,7 +22,8 @@ pub fn configure(
     env: &[(OsString, OsString)],
 ) -> Result<Invocation, config::Error> {
     let default_directory = |name: &str| datadir::default_directory(binary, Path::new(CURRENT_DIR), name);
-    let load = || config::load_with(args.to_vec(), env, &datadir::is_initialised, &default_directory);
+    let dirs = config::DataDirs { is_initialised: &datadir::is_initialised, default: &default_directory };
+    let load = || config::load(args.to_vec(), env, dirs);
     let from_current = load();
     let (Some(former), Ok(current)) = (datadir::former_working_directory(env), std::env::current_dir())
     else {
@@ -62,8 +63,8 @@ fn evidence(loaded: &Result<Invocation, config::Error>) -> Option<(PathUse, usiz
 fn other_paths(config: &Config) -> Vec<&Path> {
     let mut paths: Vec<&Path> = config.log.outputs.iter().map(Path::new).collect();
     paths.extend(config.wal_dir.as_deref());
-    paths.extend(config.member.features.telemetry.audit.iter().map(|audit| Path::new(&audit.output)));
-    if let Some(backup) = &config.member.features.backup {
+    paths.extend(config.telemetry.audit.iter().map(|audit| Path::new(&audit.output)));
+    if let Some(backup) = &config.backup {
         paths.extend(backup.key_file.as_deref());
         if let BackupLocation::Directory(dir) = &backup.location {
             paths.push(dir);

@@ -29,9 +29,9 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// `Stage` for the refusal. `DataDir` if the directory itself shows what is wrong.
 pub(super) async fn check_no_data_expected(config: &Config, tls: &Tls) -> Result<(), Error> {
     if let Some(refusal) = nested_member_refusal(config) {
-        return Err(Error::startup_refused(refusal));
+        return Err(Error::StartupRefused(refusal));
     }
-    let refusal = match &config.member.features.backup {
+    let refusal = match &config.backup {
         _ if config.take_over => Wait::NothingToTakeOver,
         Some(backup) if has_data(backup).await => Wait::BackupHasData(backup.location.to_string()),
         _ => return Ok(()),
@@ -40,7 +40,7 @@ pub(super) async fn check_no_data_expected(config: &Config, tls: &Tls) -> Result
     if bootstrap::peers_run_cluster(config, tls).await {
         return Ok(());
     }
-    Err(Error::startup_refused(format!("{} holds no member, and {refusal}", data_dir(config).display())))
+    Err(Error::StartupRefused(format!("{} holds no member, and {refusal}", data_dir(config).display())))
 }
 
 /// Returns why no empty cluster may start, if a subdirectory of the data directory holds a member. That is the result of
@@ -61,7 +61,7 @@ pub(super) async fn log_bootstrap(config: &Config, identity: MemberIdentity) {
     let data_dir = data_dir(config);
     tracing::info!(data_dir = %data_dir.display(), "beginning a new, empty cluster");
     let paths = DataDirPaths::of(&data_dir, config.wal_dir.as_deref());
-    let backup_dir = config.member.features.backup.as_ref().and_then(|backup| match &backup.location {
+    let backup_dir = config.backup.as_ref().and_then(|backup| match &backup.location {
         BackupLocation::Directory(dir) => Some(dir.clone()),
         BackupLocation::S3 { .. } => None,
     });

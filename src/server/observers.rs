@@ -15,15 +15,15 @@ use crate::telemetry::traces::Traces;
 /// # Errors
 /// The audit log cannot be opened, or an `OTEL_` variable is invalid. An unreachable trace collector is not an error.
 pub(super) fn open(server: &Config) -> Result<Observers, Error> {
-    let config = &server.member.features.telemetry;
+    let config = &server.telemetry;
     let audit = config.audit.as_ref().map(|audit| {
         AuditLog::open(audit, config.rotation, datadir::is_initialised(&server.data_dir)).map_err(|error| {
             let reason = format!("cannot open the --audit-log file {}: {error}", audit.output);
-            Error::startup_refused(reason)
+            Error::StartupRefused(reason)
         })
     });
     let traces = config.tracing.as_ref().map(Traces::start).transpose().map_err(|error| {
-        Error::startup_refused(format!("cannot send traces: {error}; check the OTEL_ variables"))
+        Error::StartupRefused(format!("cannot send traces: {error}; check the OTEL_ variables"))
     })?;
     Ok(Observers { slow_calls: SlowCalls::new(config.slow_request), audit: audit.transpose()?, traces })
 }
@@ -74,7 +74,7 @@ pub(super) fn log_protections(config: &Config) {
         peer_tls,
         peer_certificates = peer_tls && config.peer_tls.requires_client_certificates(),
         auto_compaction = config.auto_compaction.is_some(),
-        backup = config.member.features.backup.is_some(),
+        backup = config.backup.is_some(),
         "protections"
     );
 }

@@ -206,7 +206,7 @@ impl OpenedLog {
             let path = store_path.display().to_string();
             return Err(Error::StoreBehind { path, applied, first: LogIndex(needed.at_least.0 + 1) });
         }
-        let recovered = recovery.finish_index(store.clone())?;
+        let recovered = recovery.finish(store.clone())?;
         let (state, compaction_is_open) = ReplicatedState::from_index(recovered, &*store)?;
         if state.tables.members.now().is_removed(self.data_dir.member()) {
             return Err(Error::Removed(self.data_dir.member()));
@@ -377,13 +377,10 @@ fn node(
         election_ticks: usize::try_from(ticks).unwrap_or(usize::MAX),
         heartbeat_ticks: 1,
         pre_vote: config.raft.pre_vote,
+        avoids_leading: config.member.avoids_leading,
         applied: applied.index,
         members,
         seed: rand::random(),
     };
-    let mut node = Node::new(log, &options)?;
-    if config.member.avoids_leading {
-        node.avoid_leading();
-    }
-    Ok(node)
+    Ok(Node::new(log, &options)?)
 }

@@ -26,21 +26,13 @@ pub(super) const RESTORED: LogPosition =
     LogPosition { index: LogIndex(BEGINNING.index.0 + 1), term: BEGINNING.term };
 
 /// Creates the configured data directory, and calls `fill` to write the state into its store. A restore marker is
-/// written first and the member's identity last, so that no server accepts an incomplete directory. When run as root,
-/// this hands the files to the directory's owner.
+/// written first and the member's identity last, so that no server accepts an incomplete directory. The new cluster
+/// supersedes the backup timelines (cluster histories) in `replaces`. When run as root, this hands the files to the
+/// directory's owner.
 ///
 /// # Errors
 /// Errors of `fill`, and disk errors. The incomplete store and WAL are then removed.
-pub fn restore<E: From<Error>>(
-    config: &Config,
-    fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
-) -> Result<(), E> {
-    restore_replacing(config, &[], fill)
-}
-
-/// Creates a data directory as `restore` does, and records that the new cluster supersedes the backup timelines
-/// (cluster histories) in `replaces`.
-pub(crate) fn restore_replacing<E: From<Error>>(
+pub(crate) fn restore<E: From<Error>>(
     config: &Config,
     replaces: &[TimelineEnd],
     fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
@@ -159,7 +151,7 @@ fn write_data_dir<E: From<Error>>(
         incarnation: new_incarnation(),
     };
     super::startup::record_restore(config)?;
-    datadir::complete_for(&paths.member_dir, &identity, release).map_err(Error::DataDir)?;
+    datadir::complete(&paths.member_dir, &identity, release).map_err(Error::DataDir)?;
     let ReceivedSnapshot { state, store_swap } = received;
     Ok(OpenedStore {
         store: store_swap.staged_store.store.clone(),

@@ -47,7 +47,7 @@ fn with_remedy(error: &(dyn std::error::Error + 'static)) -> String {
 }
 
 fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
-    logging::begin_for(&config)?;
+    logging::begin(&config.log, config.telemetry.rotation)?;
     process::abort_on_panic(logging::print_exit_reason);
     process::use_small_pages();
     let max_open_files = process::use_all_files()?;
@@ -65,7 +65,7 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
     let mut early_stop = Some(EarlyStop::start()?);
     let result = runtime.block_on(async {
         let mut signals = process::StopSignals::listen()?;
-        let mut running = match server::start(config.clone(), max_open_files).await {
+        let mut running = match server::start(config.clone(), max_open_files, server::Opened::default()).await {
             Err(server::Error::Removed(_)) if server::note_removal(&config)? => return restart_to_rejoin(),
             started => started?,
         };

@@ -247,7 +247,7 @@ fn consensus(
             standby.mark_diverged();
         }
     }
-    metrics.internal().avoid_leading.set(config.member.avoids_leading.into());
+    metrics.avoid_leading.set(config.member.avoids_leading.into());
     Ok((peer_thread, peers, ConsensusThread::new(consensus_loop)?, parts))
 }
 
@@ -376,7 +376,7 @@ impl Stages {
             config.open_peer_port_warning(),
         ));
         jobs.spawn(save_members::run(self.tables.members.clone(), self.data_dir.known().clone()));
-        let prefix = config.member.features.metrics_prefix.clone();
+        let prefix = config.metrics_prefix.clone();
         jobs.spawn(background::usage::run(self.reader.clone(), self.metrics.clone(), prefix));
         if let Some(quota_bytes) = config.limits.quota_bytes {
             let monitor = QuotaMonitor {
@@ -386,10 +386,10 @@ impl Stages {
                 members: self.tables.members.clone(),
                 member: self.data_dir.member(),
                 quota_bytes,
-                auto_disarm: config.member.features.clears_nospace_alarm,
+                auto_disarm: config.clears_nospace_alarm,
             };
             jobs.spawn(monitor.run());
-            if let Some(keep) = config.member.features.retention_when_full {
+            if let Some(keep) = config.retention_when_full {
                 let (reader, consensus, removed) =
                     (self.reader.clone(), self.consensus.clone(), self.swept_through.clone());
                 jobs.spawn(background::auto_compact::run_when_full(

@@ -80,9 +80,9 @@ impl Startup {
     pub fn new(config: &Config, tls: &Tls, metrics: Metrics) -> Self {
         let flags = flags::of(config);
         // `decklog doctor` cannot read a member's flags, so the three settings below are exported as metrics.
-        metrics.internal().max_learners.set(i64::try_from(config.member.max_learners).unwrap_or(i64::MAX));
-        metrics.internal().unsafe_no_fsync.set(config.member.skips_wal_fsync.into());
-        metrics.internal().standby.set(config.member.is_standby.into());
+        metrics.max_learners.set(i64::try_from(config.member.max_learners).unwrap_or(i64::MAX));
+        metrics.unsafe_no_fsync.set(config.member.skips_wal_fsync.into());
+        metrics.standby.set(config.member.is_standby.into());
         Self {
             status: StartStatus::new(&flags),
             decider: Decider::new(flags, new_id()),
@@ -185,7 +185,7 @@ impl Startup {
                 }
                 NextStep::Serve => return Ok(Opening::Existing),
                 NextStep::Refuse(why) => {
-                    return Err(Error::Stage { stage: "startup", reason: why.to_string() });
+                    return Err(Error::StartupRefused(why.to_string()));
                 }
                 NextStep::Wait(reason) => self.wait(&reason.to_string()).await,
                 NextStep::Repeat | NextStep::Stop => tokio::time::sleep(MIN_PAUSE).await,
@@ -234,7 +234,7 @@ impl Startup {
         if matches!((directory, &backup), (Directory::Empty, Some(BackupContent::Empty))) {
             backup = new_cluster::nested_member_refusal(&self.config).map(BackupContent::Blocked).or(backup);
         }
-        let backup_end = match self.config.member.features.backup {
+        let backup_end = match self.config.backup {
             Some(_) => self.backup_end.map(|(end, _)| end),
             None => Some(BackupEnd::default()),
         };
@@ -261,7 +261,7 @@ impl Startup {
     fn report_split_brain(&mut self) {
         let text = self.decider.volatile.split_brain.as_deref();
         let is_split = text.is_some() || self.decider.persisted.member.fenced_by.is_some();
-        self.metrics.internal().split_brain.set(is_split.into());
+        self.metrics.split_brain.set(is_split.into());
         self.split_logged_at.take_if(|time| text.is_none() || time.elapsed() > SPLIT_BRAIN_LOG_INTERVAL);
         if let (Some(text), None) = (text, self.split_logged_at) {
             tracing::error!("{text}");

@@ -90,10 +90,6 @@ impl RunningServer {
         &self.front.addresses
     }
 
-    pub fn member(&self) -> crate::base::ids::MemberId {
-        self.data_dir.member()
-    }
-
     /// Waits until a stage fails, or peers show that this member's data is lost or wrong. The server must then stop
     /// responding, and the process must exit.
     pub async fn failed(&mut self) -> Error {

@@ -16,7 +16,7 @@ use crate::telemetry::metrics::Metrics;
 /// sizes from it.
 pub fn set_memory_limit(config: &Config) -> usize {
     let available = storage::available_memory();
-    let bytes = config.member.features.memory_limit.unwrap_or(available);
+    let bytes = config.memory_limit.unwrap_or(available);
     if bytes > available {
         tracing::warn!(bytes, available, "--memory-limit exceeds the container's or machine's memory");
     }

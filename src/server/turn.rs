@@ -63,23 +63,11 @@ impl ApplyTurn<'_> {
         self.metrics.installing_snapshots.set(0);
     }
 
-    /// Applies entries. `applied` is called for each command with its name and result.
-    ///
-    /// # Errors
-    /// See `Error`.
-    pub fn apply(
-        self,
-        entries: Vec<CommittedEntry>,
-        applied: &mut dyn FnMut(&'static str, &CommandResult),
-    ) -> Result<(), Error> {
-        self.apply_observed(entries, applied)
-    }
-
     /// Applies entries, publishes the result and sends the replies. `observer` is called before and after each command.
-    pub(crate) fn apply_observed(
+    pub(crate) fn apply(
         mut self,
         entries: Vec<CommittedEntry>,
-        observer: &mut (impl CommandObserver + ?Sized),
+        observer: &mut impl CommandObserver,
     ) -> Result<(), Error> {
         let is_idle = entries.len() == 1 && !self.more_is_queued;
         let mut pending_replies: Vec<(Replies, Vec<CommandResult>)> = Vec::with_capacity(entries.len());
@@ -91,7 +79,7 @@ impl ApplyTurn<'_> {
                 self.applier.apply_without_caller(entry.position, &entry.data, observer)?;
                 continue;
             }
-            let outcomes = self.applier.apply_observed(entry.position, &entry.data, observer)?;
+            let outcomes = self.applier.apply(entry.position, &entry.data, observer)?;
             pending_replies.push((entry.replies, outcomes));
         }
         let (revision, changes) = self.publish()?;
@@ -104,9 +92,7 @@ impl ApplyTurn<'_> {
         }
         self.progress.answer_granted(self.outbox);
         match undelivered {
-            Some(changes) => {
-                self.hub.deliver_after(self.outbox, revision, changes).map_err(apply::Error::from)?
-            }
+            Some(changes) => self.hub.deliver(self.outbox, revision, changes).map_err(apply::Error::from)?,
             None => self.outbox.send(),
         }
         Ok(())
@@ -136,7 +122,7 @@ impl ApplyTurn<'_> {
         self.progress.set_applied(published.store_batch.applied);
         self.metrics.count_operations(&published.operations);
         if let Some(format) = self.format.filter(|_| self.applier.needed_release() > 0) {
-            format.raise_for(self.applier.needed_release())?;
+            format.raise(self.applier.needed_release())?;
         }
         self.mailbox.put(published.store_batch, published.compacted);
         Ok((published.revision, published.changes))
@@ -179,7 +165,7 @@ mod tests {
             let position = LogPosition { index: LogIndex(index.cast_unsigned()), term: Term(1) };
             CommittedEntry { position, data, replies: Replies::default() }
         };
-        let (mailbox, mut store_batches) = (Mailbox::default(), Vec::new());
+        let mailbox = Mailbox::default();
         let mut applier = Applier::new(state, LogPosition::default());
         prepare(&mut applier);
         let apply_batch = ApplyTurn {
@@ -192,12 +178,29 @@ mod tests {
             format: None,
             more_is_queued: false,
         };
-        let mut take = || {
-            store_batches
-                .extend(mailbox.take_now().batch.map(|batch| (batch.applied.index.0, batch.tables.len())))
-        };
-        apply_batch.apply((1..=5).map(entry).collect(), &mut |_, _| take()).expect("applied");
-        take();
-        store_batches
+        let mut taken = TakenBatches { mailbox: &mailbox, batches: Vec::new() };
+        apply_batch.apply((1..=5).map(entry).collect(), &mut taken).expect("applied");
+        taken.take();
+        taken.batches
+    }
+
+    /// Empties the store's mailbox after each command.
+    struct TakenBatches<'a> {
+        mailbox: &'a Mailbox,
+        batches: Vec<(u64, usize)>,
+    }
+
+    impl TakenBatches<'_> {
+        fn take(&mut self) {
+            self.batches.extend(
+                self.mailbox.take_now().batch.map(|batch| (batch.applied.index.0, batch.tables.len())),
+            );
+        }
+    }
+
+    impl CommandObserver for TakenBatches<'_> {
+        fn after(&mut self, _: &'static str, _: &CommandResult) {
+            self.take();
+        }
     }
 }

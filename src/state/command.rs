@@ -33,36 +33,12 @@ impl From<Kind> for Command {
 /// A raft log entry that cannot be decoded, or whose effect in etcd is unknown. The member must stop, because it would
 /// diverge if it skipped the entry.
 #[derive(Debug, thiserror::Error)]
-#[error("{}", self.text())]
-pub struct UndecodableEntry {
-    pub index: u64,
-    pub source: prost::DecodeError,
-}
-
-/// The prefix of the error text that marks an `UndecodableEntry` as being about an entry that etcd wrote.
-const ETCD_CAUSE_PREFIX: &str = "etcd wrote it, and ";
-
-impl UndecodableEntry {
-    /// Creates the error for an etcd entry whose effect Decklog cannot determine.
-    pub(crate) fn for_etcd_entry(index: u64, reason: &str) -> Self {
-        #[expect(deprecated, reason = "prost has no other error with a text")]
-        let source = prost::DecodeError::new(format!("{ETCD_CAUSE_PREFIX}{reason}"));
-        Self { index, source }
-    }
-
-    /// Checks whether the error is about an entry that etcd wrote. The error message then already tells the operator
-    /// what to do.
-    pub(crate) fn is_etcd_entry(&self) -> bool {
-        self.source.to_string().contains(ETCD_CAUSE_PREFIX)
-    }
-
-    fn text(&self) -> String {
-        let (index, source) = (self.index, self.source.to_string());
-        match source.split_once(ETCD_CAUSE_PREFIX) {
-            Some((_, reason)) => format!("cannot apply log entry {index}: {ETCD_CAUSE_PREFIX}{reason}"),
-            None => format!("cannot decode log entry {index}: {source}"),
-        }
-    }
+pub enum UndecodableEntry {
+    #[error("cannot decode log entry {index}: {source}")]
+    Malformed { index: u64, source: prost::DecodeError },
+    /// `reason` also tells the operator what to do.
+    #[error("cannot apply log entry {index}: etcd wrote it, and {reason}")]
+    OfEtcd { index: u64, reason: String },
 }
 
 /// Decodes the data of a raft log entry, in either Decklog's or etcd's format. `index` is only used in the error.
@@ -71,15 +47,15 @@ impl UndecodableEntry {
 /// When the bytes are not a valid batch.
 pub fn decode(index: u64, data: &Bytes) -> Result<Batch, UndecodableEntry> {
     match etcd::unwrap(data) {
-        None => Batch::decode(data.clone()).map_err(|source| UndecodableEntry { index, source }),
+        None => Batch::decode(data.clone()).map_err(|source| UndecodableEntry::Malformed { index, source }),
         Some((kind, data)) => match etcd::commands(kind, data) {
             Ok(commands) => Ok(Batch { commands, ..Batch::default() }),
-            Err(reason) => Err(UndecodableEntry::for_etcd_entry(
+            Err(reason) => Err(UndecodableEntry::OfEtcd {
                 index,
-                &format!(
+                reason: format!(
                     "{reason}; use decklog export to roll the member back to etcd, which can apply the entry"
                 ),
-            )),
+            }),
         },
     }
 }

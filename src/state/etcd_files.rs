@@ -6,7 +6,6 @@ mod bbolt;
 mod cluster;
 mod directory;
 mod export;
-#[doc(hidden)]
 pub mod fuzzing;
 mod hash;
 mod restore;
@@ -25,8 +24,8 @@ pub use export::Export;
 pub(crate) use export::STORAGE_VERSION;
 pub(crate) use hash::hash_kv;
 pub use restore::Restore;
-pub use status::{SnapshotStatus, check_digest};
-pub(crate) use status::{check_digest_with_progress, checked_digest};
+pub use status::SnapshotStatus;
+pub(crate) use status::checked_digest;
 pub(crate) use v2_store::{members_in_v2_store, snapshot_metadata, v2_store};
 pub(crate) use wal::EtcdWal;
 

@@ -21,7 +21,7 @@ use crate::base::capacity::shrink_if_sparse;
 use crate::base::ids::{LeaseId, Term};
 use crate::base::recent_checksums::RecentChecksums;
 use crate::state::command::Rejection;
-use crate::state::mvcc::{Attachment, LeasedKeys};
+use crate::state::mvcc::LeasedKeys;
 use crate::storage::{Error, Store, Table, TableWrite};
 use deadlines::Deadlines;
 
@@ -105,15 +105,9 @@ pub struct RenewedLease {
 }
 
 impl Leases {
-    /// # Errors
-    /// A disk error, an invalid row, or a key with an unknown lease.
-    pub fn recover(store: &dyn Store, attachments: &[Attachment]) -> Result<Self, Error> {
-        Self::with_keys(store, LeasedKeys::from_attachments(attachments))
-    }
-
     /// Loads the leases from `store`, and attaches `keys` to them. Fails on a disk error, an invalid row, or a key with
     /// an unknown lease.
-    pub(crate) fn with_keys(store: &dyn Store, keys: LeasedKeys) -> Result<Self, Error> {
+    pub fn recover(store: &dyn Store, keys: LeasedKeys) -> Result<Self, Error> {
         let mut inner = Inner { keys, ..Inner::default() };
         for (key, value) in store.table(Table::Lease)? {
             let (id, lease) = from_row(&key, &value).ok_or_else(|| Error::Damaged {

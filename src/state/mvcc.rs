@@ -50,23 +50,24 @@ use bytes::Bytes;
 
 pub(crate) use bump::{bump_marker, etcd_pair};
 pub use compact::Compaction;
-pub use compare::{Readable, all_hold};
+pub use compare::Readable;
 pub(crate) use digests::StoreDigester;
 pub use hash::HashKv;
 pub use lazy_pairs::LazyPairs;
-pub(crate) use leased_keys::LeasedKeys;
-pub use range::{KeyRange, RangeCursor, RangeResult};
+pub use leased_keys::LeasedKeys;
+pub use range::{KeyRange, RangeResult};
 pub(crate) use range_output::MayLoad;
 pub use range_output::RangeOutput;
 pub use read::{Reader, Snapshot, WriteBuffer};
 pub(crate) use read_cost::ReadCost;
-pub(crate) use recover::RecoveredIndex;
-pub use recover::{Attachment, RecoveredKeyspace, Recovery};
+pub use recover::{RecoveredKeyspace, Recovery};
 pub(crate) use space::MAX_NAME_BYTES;
 pub use transfer::{ChangeSlice, CompactionPin, meta_rows};
-pub use txn::{TxnPath, range_response};
+pub use txn::TxnPath;
 pub use unread_ranges::UnreadRanges;
-pub use write::{Keyspace, Operations, Publication, TxnWrite};
+pub use write::{Keyspace, Operations, TxnWrite};
+#[cfg(test)]
+pub(crate) use {range::RangeCursor, write::Publication};
 
 use crate::base::ids::FullRevision;
 use crate::storage;

@@ -16,7 +16,9 @@ mod import;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-pub use export::{Pieces, SnapshotSource};
+#[cfg(test)]
+pub(crate) use export::Pieces;
+pub use export::SnapshotSource;
 pub use format::MAX_PIECE_BYTES;
 pub use import::{Importer, IncomingSnapshot, ReceivedSnapshot};
 

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::base::ids::{ClusterId, MemberId};
-use crate::base::version::{RELEASE, RELEASE_OF_USERS};
+use crate::base::version::RELEASE;
 use crate::base::whole_file;
 use crate::config::{Config, InitialMember};
 use crate::storage::checksum;
@@ -154,17 +154,9 @@ pub struct Format {
 }
 
 impl Format {
-    /// Raises the format, so that releases that do not support user accounts refuse the directory.
-    ///
-    /// # Errors
-    /// `Io`, `Damaged`.
-    pub fn raise(&self) -> Result<(), Error> {
-        self.raise_for(RELEASE_OF_USERS)
-    }
-
     /// Raises the format, so that releases before `release` refuse the directory. Must be called before the store gets
     /// data that those releases do not understand.
-    pub(crate) fn raise_for(&self, release: u32) -> Result<(), Error> {
+    pub(crate) fn raise(&self, release: u32) -> Result<(), Error> {
         let current = &mut *self.current.lock();
         if *current < FORMAT + release {
             let (identity, _) = read_identity(&self.root.join(IDENTITY))?;
@@ -311,17 +303,8 @@ impl DataDir {
 }
 
 /// Completes a data directory whose WAL and store exist, by writing its identity file. `root` is the directory that
-/// contains the store. Set `is_newest` if the data contains user accounts or a downgrade, which need a newer format.
-///
-/// # Errors
-/// `Io`.
-pub fn complete(root: &Path, identity: &MemberIdentity, is_newest: bool) -> Result<(), Error> {
-    complete_for(root, identity, if is_newest { RELEASE_OF_USERS } else { 0 })
-}
-
-/// Completes a data directory by writing its identity file, with a format number that Decklog versions below the
-/// compatibility level `release` refuse.
-pub(crate) fn complete_for(root: &Path, identity: &MemberIdentity, release: u32) -> Result<(), Error> {
+/// contains the store. Decklog versions below the compatibility level `release` refuse the format number.
+pub(crate) fn complete(root: &Path, identity: &MemberIdentity, release: u32) -> Result<(), Error> {
     write_identity(root, identity, FORMAT + release)
         .map_err(|source| Error::Io { path: root.display().to_string(), source })
 }

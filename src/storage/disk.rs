@@ -19,7 +19,6 @@ use super::device::read_with_retries;
 use super::{Error, btrfs};
 use crate::base::system;
 
-#[doc(hidden)]
 pub use memory::{Fault, MemoryDisk};
 
 /// Number of zero bytes per write call when a file is filled.

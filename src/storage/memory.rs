@@ -7,8 +7,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::disk::Fault;
-use super::{Error, Sizes, Store, StoreBatch, StoredChange, Table, change_size, row_size};
-use crate::base::ids::{FullRevision, LogPosition, Revision};
+use super::{
+    Error, PairSlice, Removal, RowCheck, Sizes, Store, StoreBatch, StoredChange, Table, VisitPair,
+    change_size, row_size,
+};
+use crate::base::ids::{FullRevision, LogPosition};
 
 #[derive(Clone, Default)]
 struct Contents {
@@ -27,6 +30,14 @@ struct State {
     stopped: bool,
     /// The operation that failed with the last injected fault.
     failed_call: Option<&'static str>,
+    read_counts: ReadCounts,
+}
+
+/// How often `Store::read` and `Store::scan` were called.
+#[derive(Default)]
+pub struct ReadCounts {
+    pub reads: usize,
+    pub scans: usize,
 }
 
 #[derive(Default)]
@@ -52,6 +63,11 @@ impl MemoryStore {
     /// Returns how many calls that support fault injection have been made.
     pub fn calls(&self) -> u64 {
         self.0.lock().calls
+    }
+
+    /// Returns the counts since the last call.
+    pub fn take_read_counts(&self) -> ReadCounts {
+        std::mem::take(&mut self.0.lock().read_counts)
     }
 
     /// Simulates a crash. `pick` selects the surviving state: the flushed one, or the state after one of the later
@@ -134,7 +150,22 @@ impl Store for MemoryStore {
     }
 
     fn read(&self, at: FullRevision) -> Result<Option<StoredChange>, Error> {
-        Ok(self.0.lock().current.changes.get(&at).cloned())
+        let mut state = self.0.lock();
+        state.read_counts.reads += 1;
+        Ok(state.current.changes.get(&at).cloned())
+    }
+
+    fn visit_ascending(
+        &self,
+        wanted: &[FullRevision],
+        _: bool,
+        found: &mut VisitPair<'_>,
+    ) -> Result<(), Error> {
+        for at in wanted {
+            let change = self.0.lock().current.changes.get(at).cloned();
+            found(change.as_ref().map(|change| PairSlice::alone(&change.pair)));
+        }
+        Ok(())
     }
 
     fn scan(
@@ -143,6 +174,7 @@ impl Store for MemoryStore {
         to: FullRevision,
         visit: &mut dyn FnMut(&StoredChange) -> ControlFlow<()>,
     ) -> Result<(), Error> {
+        self.0.lock().read_counts.scans += 1;
         if from >= to {
             return Ok(());
         }
@@ -162,23 +194,21 @@ impl Store for MemoryStore {
         Ok(rows.map(|((_, key), value)| (key.clone(), value.clone())).collect())
     }
 
-    fn retain(
+    fn remove(
         &self,
-        from: FullRevision,
-        through: Revision,
-        limit: usize,
+        removal: &Removal<'_>,
         keep: &mut dyn FnMut(&StoredChange) -> bool,
     ) -> Result<Option<FullRevision>, Error> {
-        let mut state = self.call("retain")?;
+        let Removal { from, limit, .. } = *removal;
+        let mut state = self.call("remove")?;
         if state.since_flush.is_empty() {
             state.record_state();
         }
-        let end = FullRevision::start_of(Revision(through.0 + 1));
-        let range = (Bound::Included(from), Bound::Excluded(end.max(from)));
+        let range = (Bound::Included(from), Bound::Excluded(removal.end().max(from)));
         let examined: Vec<_> =
             state.current.changes.range(range).take(limit).map(|(_, change)| change.clone()).collect();
         for change in &examined {
-            if !keep(change) {
+            if removal.covers(change.at) && !keep(change) {
                 state.current.changes.remove(&change.at);
             }
         }
@@ -200,12 +230,44 @@ impl Store for MemoryStore {
 
     /// Does nothing except fail on demand, because the test itself chooses which store to open after a restart.
     fn activate(&self) -> Result<(), Error> {
-        self.call("take_place").map(drop)
+        self.call("activate").map(drop)
     }
 
     fn discard(&self) {}
 
     fn defragment(&self, _bytes: u64) -> Result<bool, Error> {
         self.call("defragment").map(|_| false)
+    }
+
+    // Without files or a cache, there is nothing to verify or to reclaim.
+
+    fn clean(&self) -> Result<bool, Error> {
+        Ok(false)
+    }
+
+    fn note_verified(&self, _: Option<FullRevision>) {}
+
+    fn scrub(&self, _: FullRevision, _: u64) -> Result<Option<FullRevision>, Error> {
+        Ok(None)
+    }
+
+    fn scrub_rows(&self, _: &dyn Fn()) -> Result<bool, Error> {
+        Ok(true)
+    }
+
+    fn copy_rows(&self, _: &dyn Fn()) -> Result<RowCheck, Error> {
+        Ok(Box::new(|| Ok(true)))
+    }
+
+    fn check_reads(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn evict_unread(&self) -> bool {
+        false
+    }
+
+    fn is_nearly_full(&self) -> bool {
+        false
     }
 }

@@ -17,7 +17,7 @@ pub struct Removal<'a> {
 /// How much copying the store accepts in order to remove changes. Removing one change means copying the rest of its
 /// block.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Effort {
+pub enum Effort {
     /// Removes every change that the `keep` callback rejects.
     #[default]
     Full,
@@ -29,6 +29,12 @@ pub(crate) enum Effort {
 }
 
 impl Removal<'_> {
+    /// Creates a removal with full effort that examines every revision in `from..=through`.
+    pub fn of_all(from: FullRevision, through: Revision, limit: usize) -> Self {
+        const ALL: &[Range<FullRevision>] = &[FullRevision::new(0, 0)..FullRevision::new(i64::MAX, 0)];
+        Self { ranges: ALL, from, through, limit, effort: Effort::Full }
+    }
+
     pub(super) fn end(&self) -> FullRevision {
         FullRevision::start_of(Revision(self.through.0 + 1))
     }

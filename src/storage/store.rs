@@ -51,7 +51,7 @@ use super::row_batch::RowBatch;
 use super::{
     Error, Removal, Sizes, Store, StoreBatch, StoredChange, Table, VisitPair, VisitRow, change_size,
 };
-use crate::base::ids::{FullRevision, LogPosition, Revision};
+use crate::base::ids::{FullRevision, LogPosition};
 use crate::base::memory;
 use cleaner::Goal;
 use commit::{StoreWriter, WriteState};
@@ -209,17 +209,6 @@ impl Store for DiskStore {
         self.read_table(table)
     }
 
-    fn retain(
-        &self,
-        from: FullRevision,
-        through: Revision,
-        limit: usize,
-        keep: &mut dyn FnMut(&StoredChange) -> bool,
-    ) -> Result<Option<FullRevision>, Error> {
-        let all = Revision(0)..Revision(i64::MAX);
-        self.retain_within(&[all], from, through, limit, keep)
-    }
-
     fn remove(
         &self,
         removal: &Removal<'_>,
@@ -279,15 +268,6 @@ impl Store for DiskStore {
     fn note_verified(&self, next: Option<FullRevision>) {
         let unverified = &mut self.writer.lock().cleaner.unverified;
         *unverified = unverified.zip(next).map(|(known, next)| known.max(next));
-    }
-
-    fn free_deferred_space(&self) -> bool {
-        let mut writer = self.writer.lock();
-        let stepped = match writer.cleaner.unverified {
-            Some(_) => self.verify_for_cleaner(&mut writer).map(|()| true),
-            None => self.clean_for(&mut writer, Goal::Margin),
-        };
-        stepped.inspect_err(|error| tracing::warn!(%error, "cannot free disk space")).unwrap_or(false)
     }
 
     fn sizes(&self) -> Sizes {

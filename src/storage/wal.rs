@@ -33,7 +33,7 @@ use bytes::Bytes;
 use super::Error;
 use super::disk::Disk;
 use crate::base::clock::Clock;
-use crate::base::ids::{ClusterId, LogIndex, LogPosition, MemberId};
+use crate::base::ids::{ClusterId, LogPosition, MemberId};
 use kept::{KeptSegment, NO_ENTRY};
 use record::{HEADER_BYTES, RecordPosition};
 
@@ -43,9 +43,6 @@ pub(crate) use scrub::scrub_segment;
 #[cfg(test)]
 pub(crate) use spares::MAX_SPARES;
 pub(crate) use spares::Shortage;
-// An alias for the name that release 0.1.0 exported.
-#[doc(hidden)]
-pub use InspectedRecord as Inspected;
 
 /// Writes always cover whole pages of this size. To write part of an uncached page, the OS would first have to read it
 /// from disk.
@@ -240,13 +237,6 @@ impl Wal {
         self.options.segment_bytes
     }
 
-    /// Checks whether the WAL has rejected an entry for lack of space within the last 30 seconds.
-    pub fn is_full(&self) -> bool {
-        self.last_shortage.is_some_and(|(at, shortage)| {
-            shortage == Shortage::Full && self.clock.now() < at + SHORTAGE_DURATION
-        })
-    }
-
     /// Reserves space for one more entry of `bytes`, using even the last spare segment if necessary. Use it for entries
     /// that free space, and for entries that other members have already accepted.
     ///
@@ -358,15 +348,6 @@ impl Wal {
             self.flushed = self.offset;
         }
         Ok(())
-    }
-
-    /// Truncates the start of the WAL by removing the oldest segments that have no entry above `through`. The current
-    /// segment always stays.
-    ///
-    /// # Errors
-    /// I/O errors.
-    pub fn cut(&mut self, through: LogIndex) -> Result<(), Error> {
-        self.cut_retaining(through, None)
     }
 
     /// Fsyncs the WAL and appends a close marker, which shows the next startup that no record is missing. Afterwards,

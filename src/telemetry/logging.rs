@@ -18,7 +18,7 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-use crate::config::{Config, LogConfig, RotationConfig};
+use crate::config::{LogConfig, RotationConfig};
 use journal::Journal;
 use line::LineFormat;
 
@@ -53,23 +53,11 @@ pub enum Error {
     Thread(io::Error),
 }
 
-/// Starts logging, without log rotation. A second call in the same process has no effect.
+/// Starts logging. With `rotation`, log files are rotated. A second call in the same process has no effect.
 ///
 /// # Errors
 /// When an output cannot be opened.
-pub fn begin(config: &LogConfig) -> Result<(), Error> {
-    start(config, None)
-}
-
-/// Starts logging for a server, with log rotation if it is configured. A second call in the same process has no effect.
-///
-/// # Errors
-/// When an output cannot be opened.
-pub fn begin_for(server: &Config) -> Result<(), Error> {
-    start(&server.log, server.member.features.telemetry.rotation)
-}
-
-fn start(config: &LogConfig, rotation: Option<RotationConfig>) -> Result<(), Error> {
+pub fn begin(config: &LogConfig, rotation: Option<RotationConfig>) -> Result<(), Error> {
     if OUTPUTS.get().is_some() {
         return Ok(());
     }

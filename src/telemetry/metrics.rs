@@ -3,9 +3,9 @@
 //!
 //! # Add a metric
 //!
-//! 1. `src/telemetry/metrics/table.rs`: a row of `InternalMetrics`. New names begin with `decklog_`; etcd's are in
+//! 1. `src/telemetry/metrics/table.rs`: a row of the table. New names begin with `decklog_`; etcd's are in
 //!    `tests/system/contract/tables/metrics.json`.
-//! 2. Count events where they happen: `metrics.internal().NAME.inc()`. `src/telemetry/metrics/sample.rs` reads numbers
+//! 2. Count events where they happen: `metrics.NAME.inc()`. `src/telemetry/metrics/sample.rs` reads numbers
 //!    that other modules keep.
 //! 3. `tests/system/contract/metrics/values.rs`: the expected value.
 //! 4. `DECKLOG_WRITE_DOCS=1 cargo test --lib metrics_document` writes docs/metrics.md.
@@ -33,7 +33,6 @@ use crate::telemetry::load::LoadCounter;
 
 pub use rpc::{Rpc, RpcKind, RpcMetrics};
 pub use sample::GaugeSources;
-use table::InternalMetrics;
 pub use table::MetricTable;
 pub use text::CONTENT_TYPE;
 
@@ -50,7 +49,6 @@ pub struct Metrics(Arc<Inner>);
 struct Inner {
     registry: Registry,
     table: MetricTable,
-    internal: InternalMetrics,
     rpcs: RpcMetrics,
     /// The histograms for successful ranges. They are looked up once, because every range request needs them.
     range_success: Histogram,
@@ -80,7 +78,6 @@ impl Metrics {
         let range_success = table.range_seconds.with_label_values(&["true"]);
         let range_request_success = table.request_seconds.with_label_values(&["Range", "true"]);
         Self(Arc::new(Inner {
-            internal: InternalMetrics::new(&registry),
             registry,
             table,
             rpcs,
@@ -115,10 +112,6 @@ impl Metrics {
 
     pub(crate) fn load(&self) -> &LoadCounter {
         &self.0.load
-    }
-
-    pub(crate) fn internal(&self) -> &InternalMetrics {
-        &self.0.internal
     }
 
     pub fn rpcs(&self) -> &RpcMetrics {

@@ -2,11 +2,9 @@
 //! specific to Decklog. Requests are encoded in advance and responses are not decoded, so that the results measure the
 //! server rather than this tool.
 
-#[doc(hidden)]
 pub mod baseline;
 mod cases;
 mod client;
-pub mod codec;
 mod connections;
 mod cpu;
 mod drive;

@@ -128,7 +128,7 @@ impl Directory {
         if self.data_dir.is_file() {
             return Err(Error::NoDirectory(self.data_dir.clone()));
         }
-        let Invocation::Serve(config) = config::load(Vec::new(), &[], &|_| false)? else {
+        let Invocation::Serve(config) = config::load(Vec::new(), &[], config::DataDirs::EMPTY)? else {
             unreachable!("only flags ask for a text");
         };
         Ok(Config { data_dir: self.data_dir.clone(), wal_dir: self.wal_dir.clone(), ..*config })

@@ -85,7 +85,7 @@ fn run<T: Parser>(args: Vec<OsString>, start: impl AsyncFnOnce(T) -> Result<!, E
 
 /// Starts logging JSON lines to standard error, as etcd does.
 fn start_logging(level: &str) -> Result<(), Error> {
-    Ok(logging::begin(&LogConfig { level: level.to_owned(), json: true, outputs: Vec::new() })?)
+    Ok(logging::begin(&LogConfig { level: level.to_owned(), json: true, outputs: Vec::new() }, None)?)
 }
 
 fn notify_systemd() {

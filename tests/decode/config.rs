@@ -5,7 +5,8 @@ use std::ffi::OsString;
 use std::fs;
 use std::os::unix::ffi::OsStringExt;
 
-use decklog::config::{self, flags};
+use decklog::internal::config;
+use decklog::internal::flags;
 use proptest::prelude::*;
 
 fn value() -> impl Strategy<Value = String> {
@@ -37,7 +38,7 @@ fn arg() -> impl Strategy<Value = Vec<OsString>> {
 
 /// Loads a configuration, and checks that any error has a message.
 fn load(args: Vec<OsString>, env: &[(OsString, OsString)]) {
-    if let Err(error) = config::load(args, env, &|_| false) {
+    if let Err(error) = config::load(args, env, config::DataDirs::EMPTY) {
         assert!(!error.to_string().is_empty());
     }
 }
@@ -96,7 +97,8 @@ fn hostile_files_are_refused() {
     let indented = (0..3000).map(|depth| " ".repeat(depth) + "a:\n").collect::<String>();
     for text in [expanding, nested, "{".repeat(200_000), indented] {
         fs::write(file.path(), text).expect("the file is written");
-        let loaded = config::load(vec!["--config-file".into(), file.path().into()], &[], &|_| false);
+        let loaded =
+            config::load(vec!["--config-file".into(), file.path().into()], &[], config::DataDirs::EMPTY);
         assert!(loaded.is_err(), "the file was accepted");
     }
 }

@@ -5,8 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::ExitCode;
 
-use decklog::datadir;
-use decklog::storage::{DiskStore, DiskStoreOptions};
+use decklog::internal::storage::{DiskStore, DiskStoreOptions, read_identity};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -45,9 +44,7 @@ fn a_damaged_identity_is_refused() {
                 damage(&mut text, &mut random);
             }
             fs::write(&path, &text).expect("the file is written");
-            match with_memory_limit(text.len(), IDENTITY_MEMORY_FACTOR, || {
-                datadir::identity(directory.path())
-            }) {
+            match with_memory_limit(text.len(), IDENTITY_MEMORY_FACTOR, || read_identity(directory.path())) {
                 Ok(found) => {
                     accepted += 1;
                     let found_ids = found.members.iter().map(|member| member.id.0).collect();
@@ -66,13 +63,13 @@ fn a_damaged_identity_is_refused() {
         let nested = "[".repeat(1 << 20);
         for text in ["", "7", "[]", "{}", "{\"format\":3}", "{\"format\":3,\"member\":7}", &nested] {
             fs::write(&path, text).expect("the file is written");
-            assert!(datadir::identity(directory.path()).is_err(), "an invalid identity was accepted");
+            assert!(read_identity(directory.path()).is_err(), "an invalid identity was accepted");
         }
     });
 }
 
 fn inspect(directory: &Path) -> ExitCode {
-    decklog::inspect::run(vec![OsString::from(directory), OsString::from("--entries")])
+    decklog::internal::inspect(vec![OsString::from(directory), OsString::from("--entries")])
 }
 
 /// Creates a data directory whose files have random content.

@@ -4,13 +4,12 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use decklog::apply::Applier;
-use decklog::command::{Batch, Kind};
-use decklog::etcd_files::{Export, SnapshotStatus};
-use decklog::ids::{LogIndex, LogPosition, Term};
-use decklog::state::ReplicatedState;
-use decklog::storage::MemoryStore;
-use decklog::wire::etcdserverpb::PutRequest;
+use decklog::internal::command::{Batch, Kind};
+use decklog::internal::ids::{LogIndex, LogPosition, Term};
+use decklog::internal::pipeline::{Applier, Unobserved};
+use decklog::internal::state::{Export, ReplicatedState, SnapshotStatus};
+use decklog::internal::storage::MemoryStore;
+use decklog::internal::wire::etcdserverpb::PutRequest;
 use prost::Message;
 
 use super::{in_own_process, with_memory_limit};
@@ -29,7 +28,7 @@ fn status_needs_no_memory_for_values() {
             let commands = vec![Kind::Put(PutRequest { key, value, ..PutRequest::default() }).into()];
             let entry = Batch { commands, ..Batch::default() }.encode_to_vec().into();
             let position = LogPosition { index: LogIndex(number as u64 + 1), term: Term(1) };
-            member.apply(position, &entry, &mut |_, _| {}).expect("the entry is valid");
+            member.apply(position, &entry, &mut Unobserved).expect("the entry is valid");
         }
         member.publish();
         let export = Export::new(member.capture(Instant::now() + Duration::from_secs(3600)));

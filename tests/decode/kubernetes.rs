@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use decklog::kubernetes::{EncryptionKeys, Error, Object, to_yaml};
-use decklog::wire::KeyValue;
+use decklog::internal::kubernetes::{EncryptionKeys, Error, Object, to_yaml};
+use decklog::internal::wire::KeyValue;
 use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use decklog::apply::Applier;
-use decklog::ids::{FullRevision, LogIndex, LogPosition, Revision, Term};
-use decklog::members::Membership;
-use decklog::mvcc::Keyspace;
-use decklog::snapshot::{Error, Importer, MAX_PIECE_BYTES};
-use decklog::state::{ReplicatedState, Tables};
-use decklog::storage::Error as StoreError;
-use decklog::storage::{MemoryStore, Sizes, Store, StoreBatch, StoredChange, Table};
-use decklog::wire::KeyValue;
+use decklog::internal::ids::{FullRevision, LogIndex, LogPosition, Term};
+use decklog::internal::pipeline::Applier;
+use decklog::internal::snapshot::{Error, Importer, MAX_PIECE_BYTES};
+use decklog::internal::state::{Keyspace, Membership, ReplicatedState, Tables};
+use decklog::internal::storage::{
+    Error as StoreError, MemoryStore, Removal, RowCheck, Sizes, Store, StoreBatch, StoredChange, Table,
+    VisitPair,
+};
+use decklog::internal::wire::KeyValue;
 use parking_lot::Mutex;
 use prost::Message;
 use rand::rngs::SmallRng;
@@ -274,6 +274,10 @@ impl Store for GeneratedStore {
         Ok(Some(generated_change(at.main.0)))
     }
 
+    fn visit_ascending(&self, _: &[FullRevision], _: bool, _: &mut VisitPair<'_>) -> Result<(), StoreError> {
+        unreachable!("a snapshot only scans the store")
+    }
+
     fn scan(
         &self,
         from: FullRevision,
@@ -294,14 +298,42 @@ impl Store for GeneratedStore {
         Ok(if table == Table::Meta { vec![revision] } else { Vec::new() })
     }
 
-    fn retain(
+    fn remove(
         &self,
-        _from: FullRevision,
-        _through: Revision,
-        _limit: usize,
-        _keep: &mut dyn FnMut(&StoredChange) -> bool,
+        _: &Removal<'_>,
+        _: &mut dyn FnMut(&StoredChange) -> bool,
     ) -> Result<Option<FullRevision>, StoreError> {
         Ok(None)
+    }
+
+    fn clean(&self) -> Result<bool, StoreError> {
+        Ok(false)
+    }
+
+    fn note_verified(&self, _: Option<FullRevision>) {}
+
+    fn scrub(&self, _: FullRevision, _: u64) -> Result<Option<FullRevision>, StoreError> {
+        Ok(None)
+    }
+
+    fn scrub_rows(&self, _: &dyn Fn()) -> Result<bool, StoreError> {
+        Ok(true)
+    }
+
+    fn copy_rows(&self, _: &dyn Fn()) -> Result<RowCheck, StoreError> {
+        Ok(Box::new(|| Ok(true)))
+    }
+
+    fn check_reads(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn evict_unread(&self) -> bool {
+        false
+    }
+
+    fn is_nearly_full(&self) -> bool {
+        false
     }
 
     fn sizes(&self) -> Sizes {

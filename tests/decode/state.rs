@@ -6,14 +6,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use decklog::alarm::Alarms;
-use decklog::ids::{FullRevision, LeaseId, Revision};
-use decklog::lease::Leases;
-use decklog::members::Membership;
-use decklog::mvcc::{Compaction, Keyspace, RecoveredKeyspace};
-use decklog::storage::{MemoryStore, Store, StoreBatch, StoredChange, Table, TableWrite};
-use decklog::wire::KeyValue;
-use decklog::wire::etcdserverpb as pb;
+use decklog::internal::ids::{FullRevision, LeaseId, Revision};
+use decklog::internal::state::{Alarms, Compaction, Keyspace, Leases, Membership, RecoveredKeyspace};
+use decklog::internal::storage::{MemoryStore, Store, StoreBatch, StoredChange, Table, TableWrite};
+use decklog::internal::wire::{KeyValue, etcdserverpb as pb};
 use prost::Message;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -82,8 +78,8 @@ fn store_with(changes: Vec<StoredChange>, tables: Vec<TableWrite>) -> (Arc<Memor
 
 /// Reads and changes a key space in every way. No call may panic.
 fn use_every_operation(recovered: RecoveredKeyspace, store: &Arc<MemoryStore>) {
-    let RecoveredKeyspace { mut keyspace, attachments, .. } = recovered;
-    drop(Leases::recover(&**store, &attachments));
+    let RecoveredKeyspace { mut keyspace, leased_keys, .. } = recovered;
+    drop(Leases::recover(&**store, leased_keys));
     let reader = keyspace.reader();
     let snapshot = reader.snapshot();
     let everything = Bytes::from_static(&[0]);
@@ -165,7 +161,7 @@ fn any_table_rows_are_recovered_or_refused() {
             }
             let (store, bytes) = store_with(Vec::new(), tables);
             if let Ok(leases) =
-                with_memory_limit(bytes, STATE_MEMORY_FACTOR, || Leases::recover(&*store, &[]))
+                with_memory_limit(bytes, STATE_MEMORY_FACTOR, || Leases::recover(&*store, Default::default()))
             {
                 recovered[0] += 1;
                 let now = Instant::now();

@@ -4,17 +4,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use decklog::command::{self, Batch, Kind};
-use decklog::consensus::{self, Message, Network, Node, NodeOptions, RaftLog};
-use decklog::ids::{ClusterId, LogIndex, LogPosition, MemberId, Term};
-use decklog::members::Membership;
-use decklog::metrics::Metrics;
-use decklog::storage::Error;
-use decklog::storage::disk::{Disk, MemoryDisk};
-use decklog::storage::wal::{self, HardState, Owner, Wal, WalContent, WalEntry, WalOptions};
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::Member;
-use decklog::wire::etcdserverpb::request_op::Request;
+use decklog::internal::command::{self, Batch, Kind};
+use decklog::internal::consensus::{self, Message, Network, Node, NodeOptions, RaftLog};
+use decklog::internal::ids::{ClusterId, LogIndex, LogPosition, MemberId, Term};
+use decklog::internal::state::Membership;
+use decklog::internal::storage::{Disk, Error, MemoryDisk};
+use decklog::internal::telemetry::Metrics;
+use decklog::internal::wal::{self, HardState, Owner, Wal, WalContent, WalEntry, WalOptions};
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::Member;
+use decklog::internal::wire::etcdserverpb::request_op::Request;
 use prost::Message as _;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -227,6 +226,7 @@ fn any_wal_starts_a_member_or_is_refused() {
             election_ticks: 10,
             heartbeat_ticks: 1,
             pre_vote: true,
+            avoids_leading: false,
             applied: applied.index,
             members,
             seed: 1,

@@ -23,16 +23,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use decklog::apply::Applier;
-use decklog::command::{Batch, Kind};
-use decklog::ids::{LogIndex, LogPosition, Term};
-use decklog::members::Membership;
-use decklog::mvcc::Keyspace;
-use decklog::snapshot::{Error, Importer, IncomingSnapshot, ReceivedSnapshot, SnapshotSource};
-use decklog::state::{ReplicatedState, Tables};
-use decklog::storage::{MemoryStore, Store};
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::log::{AuthChange, auth_change};
+use decklog::internal::command::{Batch, Kind};
+use decklog::internal::ids::{LogIndex, LogPosition, Term};
+use decklog::internal::pipeline::{Applier, Unobserved};
+use decklog::internal::snapshot::{Error, Importer, IncomingSnapshot, ReceivedSnapshot, SnapshotSource};
+use decklog::internal::state::{Keyspace, Membership, ReplicatedState, Tables};
+use decklog::internal::storage::{MemoryStore, Store};
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::log::{AuthChange, auth_change};
 use prost::Message;
 
 pub struct Target {
@@ -116,7 +114,7 @@ fn state_after(commands: Vec<Kind>) -> SnapshotSource {
     let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("the store is empty").keyspace;
     let state = ReplicatedState { keyspace, tables: Tables::new(members()) };
     let mut applier = Applier::new(state, LogPosition { index: LogIndex(POSITION.index.0 - 1), ..POSITION });
-    let results = applier.apply(POSITION, &entry(commands), &mut |_, _| {}).expect("the entry is valid");
+    let results = applier.apply(POSITION, &entry(commands), &mut Unobserved).expect("the entry is valid");
     assert!(results.iter().all(Result::is_ok), "a command was refused");
     applier.publish();
     capture(&applier)

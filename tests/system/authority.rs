@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::watch_request::RequestUnion;
 use pb::{PutRequest, RangeRequest, RangeResponse, WatchCreateRequest, WatchRequest, WatchResponse};

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use decklog::config::{self, Invocation};
-use decklog::server;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use decklog::wire::etcdserverpb::{HashKvRequest, PutRequest, RangeRequest};
+use decklog::internal::config::{self, Invocation};
+use decklog::internal::server;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::{HashKvRequest, PutRequest, RangeRequest};
 use tokio::sync::{mpsc, oneshot};
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
@@ -114,10 +114,10 @@ fn run_with_paused_clock(args: Vec<String>, advances: mpsc::Receiver<Advance>, r
 
 async fn serve(args: Vec<String>, mut advances: mpsc::Receiver<Advance>, ready: oneshot::Sender<()>) {
     let args = args.into_iter().map(Into::into).collect();
-    let Ok(Invocation::Serve(config)) = config::load(args, &[], &|_| false) else {
+    let Ok(Invocation::Serve(config)) = config::load(args, &[], config::DataDirs::EMPTY) else {
         panic!("the flags should be valid");
     };
-    let running = server::start(*config, 1024).await.expect("the server starts");
+    let running = server::start(*config, 1024, server::Opened::default()).await.expect("the server starts");
     ready.send(()).expect("the test waits for the signal");
     while let Some((length, done)) = advances.recv().await {
         tokio::time::advance(length).await;

@@ -6,7 +6,7 @@ use std::future::poll_fn;
 use std::io::Write;
 
 use bytes::{Bytes, BytesMut};
-use decklog::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb as pb;
 use http::Request;
 use pb::watch_request::RequestUnion;
 use prost::Message;

@@ -12,8 +12,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use decklog::wire::etcdserverpb::PutRequest;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::PutRequest;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 use tokio::task::JoinSet;
 
 use crate::support::captured::{CapturedProcess, Output};

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::Command;
 
 use decklog::embed::EmbeddedMember;
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 use tonic::transport::Channel;
 
 use crate::support::captured::CapturedProcess;

@@ -5,7 +5,7 @@ mod requests;
 
 use std::io::{BufRead, BufReader, Write};
 
-use decklog::front::GATEWAY_PATHS;
+use decklog::internal::api::GATEWAY_PATHS;
 use futures_util::{SinkExt, StreamExt};
 use serde_json::{Value, json};
 use tokio::time::timeout;

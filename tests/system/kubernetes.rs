@@ -17,8 +17,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Instant;
 
-use decklog::wire::etcdserverpb::StatusRequest;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::StatusRequest;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

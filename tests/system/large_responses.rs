@@ -1,11 +1,10 @@
 //! Tests clients that request all key-value pairs at once, and read the response slowly.
 
 use bytes::{Bytes, BytesMut};
-use decklog::wire::KeyValue;
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::request_op::Request as Operation;
-use decklog::wire::etcdserverpb::response_op::Response;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::request_op::Request as Operation;
+use decklog::internal::wire::etcdserverpb::response_op::Response;
+use decklog::internal::wire::{KeyValue, etcdserverpb as pb};
 use h2::RecvStream;
 use http::Request;
 use prost::Message;

@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::{CompactionRequest, PutRequest};
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::{CompactionRequest, PutRequest};
 use serde_json::{Value, json};
 
 use crate::support::captured::CapturedProcess;

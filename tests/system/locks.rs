@@ -3,15 +3,14 @@
 
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb::LeaseGrantRequest;
-use decklog::wire::etcdserverpb::LeaseRevokeRequest;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::v3electionpb::election_client::ElectionClient;
-use decklog::wire::v3electionpb::{
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
+use decklog::internal::wire::v3electionpb::election_client::ElectionClient;
+use decklog::internal::wire::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
 };
-use decklog::wire::v3lockpb::lock_client::LockClient;
-use decklog::wire::v3lockpb::{LockRequest, UnlockRequest};
+use decklog::internal::wire::v3lockpb::lock_client::LockClient;
+use decklog::internal::wire::v3lockpb::{LockRequest, UnlockRequest};
 use tokio::sync::mpsc;
 use tonic::{Code, Request};
 
@@ -31,8 +30,8 @@ async fn revoke_lease(server: &Server, id: i64) {
 
 /// Returns the number of keys under a lock or election name: one for the holder, and one for each waiting client.
 async fn queue_length(server: &Server, name: &str) -> i64 {
-    use decklog::wire::etcdserverpb::RangeRequest;
-    use decklog::wire::etcdserverpb::kv_client::KvClient;
+    use decklog::internal::wire::etcdserverpb::RangeRequest;
+    use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
     let (key, range_end) = (format!("{name}/").into(), format!("{name}0").into());
     let range = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
     KvClient::new(server.channel.clone()).range(range).await.expect("the server answers").into_inner().count

@@ -14,12 +14,12 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread;
 
-use decklog::config::LogConfig;
-use decklog::wire::etcdserverpb::alarm_request::AlarmAction;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use decklog::wire::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, RangeRequest};
-use decklog::{logging, process};
+use decklog::internal::config::LogConfig;
+use decklog::internal::wire::etcdserverpb::alarm_request::AlarmAction;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, RangeRequest};
+use decklog::internal::{server, telemetry};
 use serde_json::Value;
 use tonic::transport::Endpoint;
 
@@ -218,8 +218,8 @@ fn panic_reason_is_logged() {
         let log = Path::new(&dir).join("log").display().to_string();
         let outputs = vec!["stderr".to_owned(), log];
         let config = LogConfig { level: "info".to_owned(), json: true, outputs };
-        logging::begin(&config).expect("the outputs can be opened");
-        process::abort_on_panic(logging::print_exit_reason);
+        telemetry::begin(&config, None).expect("the outputs can be opened");
+        server::abort_on_panic(telemetry::print_exit_reason);
         panic!("first\nsecond");
     }
     let dir = tempfile::tempdir().expect("a temporary folder");

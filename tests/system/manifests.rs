@@ -8,7 +8,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::process::Command;
 
-use decklog::config::{self, Config, Invocation};
+use decklog::internal::config::{self, Config, Invocation};
 use serde_json::Value;
 
 use crate::support::peers::skip_on_this_machine;
@@ -36,7 +36,7 @@ fn variable(text: &str) -> (OsString, OsString) {
 
 /// Loads the configuration of a member that starts for the first time.
 fn load(args: &[String], variables: &[(OsString, OsString)]) -> Config {
-    match config::load(args.iter().map(OsString::from).collect(), variables, &|_| false) {
+    match config::load(args.iter().map(OsString::from).collect(), variables, config::DataDirs::EMPTY) {
         Ok(Invocation::Serve(config)) => *config,
         Ok(Invocation::Print(text)) => panic!("the arguments only print a text: {text}"),
         Err(error) => panic!("{args:?} {variables:?}: {error}"),

@@ -12,8 +12,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use decklog::wire::etcdserverpb::LeaseGrantRequest;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::LeaseGrantRequest;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 

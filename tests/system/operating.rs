@@ -8,8 +8,8 @@ mod members;
 mod probes;
 mod waiting;
 
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::{PutRequest, RangeRequest};
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::{PutRequest, RangeRequest};
 
 use crate::support::server::Server;
 

@@ -1,10 +1,12 @@
 //! Tests membership changes and other requests that arrive on the peer URL.
 
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
-use decklog::wire::etcdserverpb::{LeaseKeepAliveRequest, LeaseTimeToLiveRequest, Member, MemberListRequest};
-use decklog::wire::log::MemberChange;
-use decklog::wire::log::member_change::Kind as Change;
-use decklog::wire::peer::peer_client::PeerClient;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseTimeToLiveRequest, Member, MemberListRequest,
+};
+use decklog::internal::wire::log::MemberChange;
+use decklog::internal::wire::log::member_change::Kind as Change;
+use decklog::internal::wire::peer::peer_client::PeerClient;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -5,7 +5,7 @@ mod rules;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use decklog::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use pb::request_op::Request as Operation;

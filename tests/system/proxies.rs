@@ -10,7 +10,7 @@ mod namespace;
 mod start;
 
 use bytes::Bytes;
-use decklog::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
@@ -61,7 +61,7 @@ async fn read(
     Ok(response.into_inner().kvs.iter().map(pair_text).collect())
 }
 
-fn pair_text(pair: &decklog::wire::EncodedKeyValue) -> String {
+fn pair_text(pair: &decklog::internal::wire::EncodedKeyValue) -> String {
     let pair = pair.decode().expect("a valid pair");
     format!("{}={}", pair.key.escape_ascii(), pair.value.escape_ascii())
 }

@@ -3,10 +3,10 @@
 
 use std::fs;
 
-use decklog::wire::etcdserverpb::auth_client::AuthClient;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::request_op::Request as Operation;
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::request_op::Request as Operation;
+use decklog::internal::wire::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleListRequest, CompactionRequest, PutRequest, RangeRequest, RequestOp,
     TxnRequest,
 };

@@ -1,8 +1,8 @@
 //! Compares RangeStream with Range: the merged messages of a stream must equal the Range response. etcd 3.5 lacks
 //! RangeStream.
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 use pb::range_request::{SortOrder, SortTarget};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};

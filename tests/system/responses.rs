@@ -4,12 +4,12 @@ mod hashes;
 
 use std::path::Path;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::auth_client::AuthClient;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use tonic::{Response, Status};
 
 use crate::support::peers::peer_or_skip;
@@ -92,7 +92,7 @@ async fn client_urls_keep_their_order() {
 async fn auth_responses_without_users(server: &Server) -> Vec<String> {
     let mut auth = AuthClient::new(server.channel.clone());
     let (user, role, password) = ("u".to_owned(), "r".to_owned(), "p".to_owned());
-    let perm = Some(decklog::wire::authpb::Permission { key: "k".into(), ..Default::default() });
+    let perm = Some(decklog::internal::wire::authpb::Permission { key: "k".into(), ..Default::default() });
     macro_rules! call {
         ($call:ident, $request:expr) => {
             response_text(auth.$call($request).await, |response| response.header = None)

@@ -9,15 +9,15 @@ mod tls;
 use std::path::Path;
 use std::process::Command;
 
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use decklog::wire::etcdserverpb::request_op::Request;
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::request_op::Request;
+use decklog::internal::wire::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, LeaseLeasesRequest, PutRequest,
     RangeRequest, RequestOp, TxnRequest,
 };
-use decklog::wire::{EncodedKeyValue, KeyValue};
+use decklog::internal::wire::{EncodedKeyValue, KeyValue};
 use tonic::Code;
 use tonic::transport::Channel;
 

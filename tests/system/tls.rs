@@ -11,8 +11,7 @@ mod users;
 
 use std::path::Path;
 
-use decklog::net::tls::TlsArguments;
-use decklog::net::{Target, WireProtocol};
+use decklog::internal::net::{Target, TlsArguments, WireProtocol};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use decklog::wire::etcdserverpb::PutRequest;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::PutRequest;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{

@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use decklog::wire::etcdserverpb::{HashKvRequest, StatusRequest};
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::{HashKvRequest, StatusRequest};
 
 use crate::cluster::releases::{released_binary, releases_directory};
 use crate::support::captured::{CapturedProcess, Output};

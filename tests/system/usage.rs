@@ -4,10 +4,10 @@
 use std::process::Command;
 
 use bytes::Bytes;
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::usage::usage_client::UsageClient;
-use decklog::wire::usage::{LoadRequest, Share, SpaceRequest, SpaceResponse};
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::usage::usage_client::UsageClient;
+use decklog::internal::wire::usage::{LoadRequest, Share, SpaceRequest, SpaceResponse};
 use serde_json::Value;
 
 use crate::support::http_client;

@@ -3,9 +3,9 @@
 
 use std::time::Instant;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::watch_client::WatchClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
 
 use crate::support::server::{Server, decklog_program};

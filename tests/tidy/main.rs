@@ -95,8 +95,6 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "src/storage/store/tests/compaction.rs",
         ],
     ),
-    // A watch stream opened without a memory account would bypass the memory limit.
-    ("src/api", &["hub.open()"], &[]),
     // The texts of etcd's errors come from one table.
     ("src", &["\"etcdserver:"], &["src/client_error.rs"]),
     ("src", &["#[allow", "#![allow", "#[ignore", "should_panic"], &[]),

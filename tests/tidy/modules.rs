@@ -29,7 +29,7 @@ fn layers_use_only_lower_layers() {
     let mut wrong = uses();
     wrong.retain(|((user, _), (used, _))| match (user.as_str(), used.as_str()) {
         // These files export the layers.
-        ("lib" | "main", _) => false,
+        ("lib" | "internal" | "main", _) => false,
         // The compiler allows a use of `crate::tests` only in test code, such as the tests at the end of a file.
         (_, "tests") => false,
         _ => depth(user).zip(depth(used)).is_none_or(|(user, used)| used < user),

@@ -3,15 +3,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use decklog::command::{Command, Kind};
-use decklog::consensus::{BEGINNING, Message, Network, Node, NodeOptions, Proposal, RaftLog};
-use decklog::ids::{ClusterId, MemberId};
-use decklog::members::Membership;
-use decklog::metrics::Metrics;
-use decklog::reply_queue::ReplyQueue;
-use decklog::storage::disk::RealDisk;
-use decklog::storage::wal::{Owner, Wal, WalOptions};
-use decklog::wire::etcdserverpb::Member;
+use decklog::internal::command::{Command, Kind};
+use decklog::internal::consensus::{BEGINNING, Message, Network, Node, NodeOptions, Proposal, RaftLog};
+use decklog::internal::ids::{ClusterId, MemberId};
+use decklog::internal::pipeline::ReplyQueue;
+use decklog::internal::state::Membership;
+use decklog::internal::storage::RealDisk;
+use decklog::internal::telemetry::Metrics;
+use decklog::internal::wal::{Owner, Wal, WalOptions};
+use decklog::internal::wire::etcdserverpb::Member;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
@@ -74,6 +74,7 @@ fn leader(directory: &Path, metrics: &Metrics) -> Node {
         election_ticks: 10,
         heartbeat_ticks: 1,
         pre_vote: true,
+        avoids_leading: false,
         applied: BEGINNING.index,
         members,
         seed: 1,

@@ -4,16 +4,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use decklog::apply::{Applier, Published};
-use decklog::command::{Batch, Kind};
-use decklog::consensus::Progress;
-use decklog::ids::{FullRevision, LogIndex, LogPosition, Term};
-use decklog::metrics::Metrics;
-use decklog::mvcc::Reader;
-use decklog::persist::{Persist, PersistParts};
-use decklog::server::persist_metrics;
-use decklog::state::ReplicatedState;
-use decklog::storage::{DiskStore, DiskStoreOptions, Store};
+use decklog::internal::command::{Batch, Kind};
+use decklog::internal::consensus::Progress;
+use decklog::internal::ids::{FullRevision, LogIndex, LogPosition, Term};
+use decklog::internal::pipeline::{Applier, Persist, PersistParts, Published, Unobserved};
+use decklog::internal::server::persist_metrics;
+use decklog::internal::state::{Reader, ReplicatedState};
+use decklog::internal::storage::{DiskStore, DiskStoreOptions, Removal, Store};
+use decklog::internal::telemetry::Metrics;
 use prost::Message;
 
 /// Puts per entry while the store is filled.
@@ -58,7 +56,7 @@ impl StateMachine {
     pub fn apply(&mut self, entry: &Bytes) -> Published {
         self.applied += 1;
         let position = LogPosition { index: LogIndex(self.applied), term: Term(1) };
-        let outcomes = self.applier.apply(position, entry, &mut |_, _| {}).expect("the entry is valid");
+        let outcomes = self.applier.apply(position, entry, &mut Unobserved).expect("the entry is valid");
         assert!(outcomes.iter().all(Result::is_ok), "a counted command fails");
         self.applier.publish()
     }
@@ -71,7 +69,8 @@ impl StateMachine {
     /// Runs one compaction step, which checks `revisions` revisions and keeps them all.
     pub fn compaction_slice(&self, revisions: usize) {
         let through = self.reader.revision();
-        let next = self.store.retain(FullRevision::default(), through, revisions, &mut |_| true);
+        let next =
+            self.store.remove(&Removal::of_all(FullRevision::default(), through, revisions), &mut |_| true);
         assert!(next.expect("the disk works").is_some(), "the slice reaches the end of the store");
     }
 }

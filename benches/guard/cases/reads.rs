@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use decklog::command::Kind;
-use decklog::mvcc::RangeOutput;
-use decklog::wire::Reply;
-use decklog::wire::etcdserverpb::{PutRequest, RangeRequest, ResponseHeader};
+use decklog::internal::command::Kind;
+use decklog::internal::state::RangeOutput;
+use decklog::internal::wire::Reply;
+use decklog::internal::wire::etcdserverpb::{PutRequest, RangeRequest, ResponseHeader};
 
 use super::machine::{StateMachine, entry};
 use super::{KEYS, VALUE_BYTES, key, put, scattered};
@@ -76,7 +76,7 @@ fn range_request(key: Bytes, range_end: &'static [u8], limit: usize) -> RangeReq
 /// Builds the responses to `requests` from the latest snapshot. Each response has `pairs` key-value pairs.
 fn respond(machine: &StateMachine, pairs: usize, requests: &[RangeRequest]) {
     for request in requests {
-        match machine.reader.snapshot().answer(request, &ResponseHeader::default()) {
+        match machine.reader.snapshot().respond(request, &ResponseHeader::default(), &mut |_| true) {
             Ok(RangeOutput::Complete(Reply::Whole(message))) => {
                 let value_bytes = if request.keys_only || request.count_only { 0 } else { VALUE_BYTES };
                 assert!(message.len() > pairs * value_bytes);

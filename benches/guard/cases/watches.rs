@@ -6,15 +6,15 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use decklog::command::Kind;
-use decklog::ids::Revision;
-use decklog::reply_queue::ReplyQueue;
-use decklog::watch::{
+use decklog::internal::command::Kind;
+use decklog::internal::ids::Revision;
+use decklog::internal::pipeline::{Account, ReplyQueue};
+use decklog::internal::watch::{
     HubInput, HubLimits, HubOptions, HubResponse, HubThread, StreamRequests, StreamResponses, WatchCreate,
     WatchOptions, connect,
 };
-use decklog::wire::WatchPiece;
-use decklog::wire::etcdserverpb::ResponseHeader;
+use decklog::internal::wire::WatchPiece;
+use decklog::internal::wire::etcdserverpb::ResponseHeader;
 
 use super::machine::{StateMachine, entry};
 use super::{context, key, poll_ready, put, scattered};
@@ -60,7 +60,7 @@ impl WatchedHub {
         poll(&mut front);
         let now = Instant::now();
         let open = || {
-            let (requests, responses) = poll_ready(watches.open()).expect("the hub runs");
+            let (requests, responses) = poll_ready(watches.open(Account::internal())).expect("the hub runs");
             let create = WatchCreate {
                 key: key(0),
                 range_end: b"/registry/pods0".as_slice().into(),
@@ -87,7 +87,7 @@ impl WatchedHub {
             // As in the server, several messages of a stream are encoded into one chunk.
             let mut chunk = WatchPiece::default();
             while let Poll::Ready(Some(queued)) = responses.poll_next(&mut context()) {
-                if let HubResponse::Events { id, revision, events: batch, .. } = queued.answer {
+                if let HubResponse::Events { id, revision, events: batch, .. } = queued.into_response() {
                     events += batch.len();
                     chunk.expect_messages(1 + responses.buffered());
                     let header =

@@ -4,13 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use decklog::command::{self, Command, Kind};
-use decklog::ids::{ClusterId, MemberId};
-use decklog::storage::disk::RealDisk;
-use decklog::storage::wal::{HardState, Owner, Wal, WalEntry, WalOptions};
-use decklog::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use decklog::wire::etcdserverpb::request_op::Request;
-use decklog::wire::{EncodedKeyValue, KeyValue, etcdserverpb as pb};
+use decklog::internal::command::{self, Command, Kind};
+use decklog::internal::ids::{ClusterId, MemberId};
+use decklog::internal::storage::RealDisk;
+use decklog::internal::wal::{HardState, Owner, Wal, WalEntry, WalOptions};
+use decklog::internal::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use decklog::internal::wire::etcdserverpb::request_op::Request;
+use decklog::internal::wire::{EncodedKeyValue, KeyValue, etcdserverpb as pb};
 use prost::Message;
 
 use super::machine::entry;

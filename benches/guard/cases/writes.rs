@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use decklog::command::Kind;
-use decklog::ids::LeaseId;
-use decklog::lease::Leases;
-use decklog::wire::etcdserverpb::DeleteRangeRequest;
+use decklog::internal::command::Kind;
+use decklog::internal::ids::LeaseId;
+use decklog::internal::state::Leases;
+use decklog::internal::wire::etcdserverpb::DeleteRangeRequest;
 
 use super::machine::{StateMachine, entry};
 use super::wire::compare_and_swap;

@@ -119,13 +119,8 @@ impl Calls {
 }
 
 impl ConnectionLimits {
-    /// Derives the connection limits from the process's limit on open files.
-    pub fn new(max_open_files: usize) -> Self {
-        Self::with_memory_limit(max_open_files, usize::MAX)
-    }
-
     /// Derives the connection limits from the process's limit on open files and its memory limit.
-    pub(crate) fn with_memory_limit(max_open_files: usize, memory_limit: usize) -> Self {
+    pub(crate) fn new(max_open_files: usize, memory_limit: usize) -> Self {
         let clients = max_open_files
             .saturating_sub(RESERVED_FILES + descriptors::for_store(max_open_files))
             .max(max_open_files / 2);
@@ -317,7 +312,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_longest_idle_connection_is_closed_first() {
-        let connection_limits = ConnectionLimits::new(1000);
+        let connection_limits = ConnectionLimits::new(1000, usize::MAX);
         let mut open = Vec::new();
         for age in [10, 30, 20, 50, 40, 60, 70] {
             let slot = connection_limits.take(CLIENTS, &mut None).await;

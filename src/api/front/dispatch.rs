@@ -44,7 +44,6 @@ use crate::telemetry::audit::CallEnding;
 use crate::telemetry::metrics::Metrics;
 use crate::wire::peer::peer_server::PeerServer;
 
-pub use super::body::{Call, Cancellation, Compressed, Decompressed, gzip};
 pub use super::http::HttpScope;
 pub(crate) use observation::Observers;
 

@@ -6,13 +6,12 @@ mod tonic_streams;
 use std::future::ready;
 
 use http::{Request, Response};
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codec::Streaming;
 
 use super::body::RequestBody;
 use super::streamed_body;
-use super::unary_calls::{Handler, answer};
+use super::unary_calls::answer;
 use crate::api::rpc;
 use crate::api::rpc::Rule::{self, Admin, ByRequest, Public, User};
 use crate::api::v2::V2Api;
@@ -155,33 +154,11 @@ pub(super) fn row_of(path: &str) -> Option<&'static RpcRow> {
     CALLS.iter().find(|row| row.path == path)
 }
 
-/// Returns the access rule and the handler of a unary method, or `None` for a streaming or unknown method.
-#[doc(hidden)]
-pub fn unary(path: &str) -> Option<(Rule, Handler<Services>)> {
-    let row = row_of(path)?;
-    if let RpcHandler::Unary(handler) = row.handler { Some((row.rule, handler)) } else { None }
-}
-
-/// Returns the access rule of a streaming method, or `Admin` for any other path.
-#[doc(hidden)]
-pub fn rule_of_stream(path: &str) -> Rule {
-    row_of(path).filter(|row| matches!(row.handler, RpcHandler::Stream(_))).map_or(Admin, |row| row.rule)
-}
-
 impl Services {
     /// Creates the v2 API on top of the gRPC services.
     pub(crate) fn v2_api(&self) -> V2Api {
         let Self { kv, lease, cluster, auth, watch, .. } = self.clone();
         V2Api { kv, lease, cluster, auth, hub: watch.hub, retries: tokio::sync::Mutex::default() }
-    }
-
-    /// Handles a streaming call.
-    pub async fn stream(&self, request: Request<RequestBody>) -> Response<Body> {
-        let path = request.uri().path();
-        match row_of(path).map(|row| row.handler) {
-            Some(RpcHandler::Stream(handler)) => handler(self, request).await,
-            _ => Status::unimplemented(format!("unknown method {path}")).into_http(),
-        }
     }
 
     /// Clients may open a stream for each renewal, as etcd's `KeepAliveOnce` does, so this bypasses tonic's server.
@@ -216,7 +193,11 @@ mod tests {
             let path = format!("/{service}/{method}");
             let row = row_of(&path).unwrap_or_else(|| panic!("{path} has no row"));
             assert!(row.is_long_lived || !client_streams, "{path} lasts as long as its client wants");
-            assert_eq!(unary(&path).is_some(), !client_streams && !server_streams, "{path}");
+            assert_eq!(
+                matches!(row.handler, RpcHandler::Unary(_)),
+                !client_streams && !server_streams,
+                "{path}"
+            );
             if matches!(row.effect, Reads) && !path.ends_with("/Authenticate") {
                 assert!(AuditLevel::of(method, None) != AuditLevel::Always, "{path} is audited as a change");
             }

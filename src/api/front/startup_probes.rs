@@ -48,7 +48,8 @@ impl StartupProbes {
             Ok(ServiceListener { socket: socket.try_clone()?, serves: *serves, security: security.clone() })
         });
         let listeners: Vec<_> = listeners.collect::<io::Result<_>>()?;
-        let (workers, limits) = (Arc::new(Workers::new(0).0), ConnectionLimits::new(MAX_OPEN_FILES));
+        let (workers, limits) =
+            (Arc::new(Workers::new(0).0), ConnectionLimits::new(MAX_OPEN_FILES, usize::MAX));
         workers.serving_state.set(Some(not_serving));
         let mut stopped_early = stopped.clone();
         let accept =

@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 
 use bytes::{Bytes, BytesMut};
-use http::{Extensions, Request};
+use http::Extensions;
 use http_body::Body;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -35,20 +35,6 @@ impl Message {
         let message = M::decode(self.bytes).map_err(|error| Status::internal(error.to_string()))?;
         Ok(tonic::Request::from_parts(MetadataMap::new(), self.extensions, message))
     }
-}
-
-/// Reads the message of a unary request, and passes it to `handler`.
-///
-/// # Errors
-/// If the body has no complete message, or the handler fails.
-pub async fn call<S, B>(services: &S, handler: Handler<S>, request: Request<B>) -> Result<Reply, Status>
-where
-    B: Body<Data = Bytes> + Unpin,
-    B::Error: Into<BoxError>,
-{
-    let (head, mut body) = request.into_parts();
-    let bytes = take_message(&mut body).await?;
-    handler(services, Message { bytes, extensions: head.extensions }).await
 }
 
 /// Decodes a request, calls a method of a generated service trait with it, and encodes the response.

@@ -1,9 +1,8 @@
-//! The context of a call: the caller, its auth token and the deadline.
+//! The context of a call: the caller and its auth token.
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
 
 use crate::net::Stream;
 use crate::net::tls::Certificate;
@@ -19,14 +18,12 @@ pub struct Caller {
     pub certificate: Option<Certificate>,
 }
 
-/// The caller, auth token and deadline of a call. Stored in the extensions of every request.
+/// The caller and auth token of a call. Stored in the extensions of every request.
 #[derive(Clone)]
 pub struct CallContext {
     pub caller: Arc<Caller>,
     /// The auth token. It must never be logged.
     pub token: Option<String>,
-    /// `None` if the client has set no deadline.
-    pub deadline: Option<Instant>,
 }
 
 impl Caller {

@@ -17,6 +17,7 @@ use super::writes::{self, Admission};
 use super::{migration, range_stream, reads, usage, validate};
 use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES, WritePermit};
 use crate::base::ids::Revision;
+use crate::base::prefix_quota::PrefixQuotas;
 use crate::client_error::{ClientError, standby_diverged, wrong_outcome};
 use crate::pipeline::consensus::Handle;
 use crate::state::command::{Kind, Outcome};
@@ -37,6 +38,7 @@ pub struct KvService {
     pub reader: Reader,
     pub headers: Headers,
     pub quota: Quota,
+    pub prefix_quotas: Option<Arc<PrefixQuotas>>,
     /// The compaction revision up to which the store has physically removed the compacted data.
     pub removed_through: watch::Receiver<Revision>,
     pub max_txn_ops: usize,
@@ -56,7 +58,7 @@ impl KvService {
     /// Returns whether a write is checked against the storage quota before any other check, as in etcd. If quotas for
     /// key prefixes are configured, the storage quota is checked after those instead.
     fn checks_store_quota_first(&self) -> bool {
-        self.reader.prefix_quotas().is_none()
+        self.prefix_quotas.is_none()
     }
 
     /// Waits until a read may proceed: a linearizable read waits for the read index. Any read fails on a standby (a
@@ -78,7 +80,7 @@ impl KvService {
         let command = self.guard.command(extensions, kind).await?;
         if let Some(kind) = &command.kind {
             self.count_write(extensions, kind).await;
-            if let Some(quotas) = self.reader.prefix_quotas() {
+            if let Some(quotas) = &self.prefix_quotas {
                 Box::pin(self.check_all_quotas(quotas, kind)).await?;
             }
         }
@@ -128,7 +130,7 @@ impl KvService {
         let read_txn = move |reader: &Reader, snapshot, may_load: MayLoad<'_>| {
             reader.read(snapshot, |snapshot| {
                 let path = TxnPath::choose(snapshot, &request)?;
-                let output = snapshot.respond_to_txn_within(&path, &header, may_load, &needs_leases)?;
+                let output = snapshot.respond_to_txn(&path, &header, may_load, &needs_leases)?;
                 read_ranges.store(path.operations.len(), Ordering::Relaxed);
                 Ok(output)
             })
@@ -170,7 +172,7 @@ impl KvService {
         let read_range = move |reader: &Reader, snapshot, may_load: MayLoad<'_>| {
             reader.read(snapshot, |snapshot| match needs_leases {
                 true => snapshot.respond_with_leases(&request, &header),
-                false => snapshot.respond_within(&request, &header, may_load),
+                false => snapshot.respond(&request, &header, may_load),
             })
         };
         let result =
@@ -218,9 +220,8 @@ impl KvService {
                 // response's memory does not delay this connection's small writes.
                 write_permit.try_resize(response.encoded_len());
                 let cost = (self.reader.snapshot(), ranges.cost());
-                let read = move |_: &Reader, _: Snapshot, may_load: MayLoad<'_>| {
-                    ranges.respond_within(response, may_load)
-                };
+                let read =
+                    move |_: &Reader, _: Snapshot, may_load: MayLoad<'_>| ranges.respond(response, may_load);
                 Box::pin(reads::respond((&self.reader, account), cost, read)).await
             }
             _ => Err(wrong_outcome("Txn")),

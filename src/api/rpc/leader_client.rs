@@ -94,14 +94,6 @@ impl LeaderClient {
         }
     }
 
-    /// Renews a lease at the leader. Returns its TTL in seconds, or 0 for an unknown lease.
-    ///
-    /// # Errors
-    /// The status for the client.
-    pub async fn renew(&self, id: LeaseId) -> Result<i64, Status> {
-        Ok(self.renew_all(&[id]).await?[0])
-    }
-
     /// Renews a batch of leases, at most `MAX_RENEWALS`, in one request to the leader. Returns their TTLs in seconds,
     /// with 0 for an unknown lease.
     pub(crate) async fn renew_all(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Status> {

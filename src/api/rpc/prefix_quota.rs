@@ -50,7 +50,7 @@ impl KvService {
             // may not have seen yet that the key exists, or that a deletion has freed space.
             self.barrier(false).await?;
             if let Some((prefix, quota)) = check() {
-                self.metrics.internal().prefix_quota_refusals.inc();
+                self.metrics.prefix_quota_refusals.inc();
                 let name = prefix::printable(prefix);
                 if FULL.admit(prefix.to_vec()) {
                     tracing::warn!(prefix = name, %quota, "a prefix has reached its quota: delete keys, or raise --prefix-quota");

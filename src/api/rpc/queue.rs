@@ -26,7 +26,8 @@ use crate::base::budget::Account;
 use crate::base::ids::{LeaseId, Revision};
 use crate::client_error::ClientError;
 use crate::pipeline::watch::{
-    Events, HubHandle, HubResponse, StreamRequests, StreamResponses, WatchCreate, WatchOptions, WatchRefusal,
+    Events, HubHandle, HubResponse, QueuedResponse, StreamRequests, StreamResponses, WatchCreate,
+    WatchOptions, WatchRefusal,
 };
 use crate::state::mvcc::RangeResult;
 use crate::wire::KeyValue;
@@ -310,8 +311,7 @@ impl WaitQueues {
         options: WatchOptions,
     ) -> Result<KeyWatcher, Status> {
         let stopped = |_| Status::from(ClientError::Stopped);
-        let (requests, responses) =
-            self.hub.open_for(Account::of(&self.extensions)).await.map_err(stopped)?;
+        let (requests, responses) = self.hub.open(Account::of(&self.extensions)).await.map_err(stopped)?;
         let range_end = if key.ends_with(b"/") { prefix_end(&key) } else { Bytes::new() };
         let user = self.kv.guard.reading_user(&self.extensions, &key, &range_end).await?;
         requests
@@ -336,7 +336,10 @@ impl KeyWatcher {
     /// When the server stops or has no memory for the watcher, or the caller may no longer read the key.
     pub async fn next(&mut self) -> Result<Events, Status> {
         loop {
-            match poll_fn(|context| self.responses.poll_next(context)).await.map(|queued| queued.answer) {
+            match poll_fn(|context| self.responses.poll_next(context))
+                .await
+                .map(QueuedResponse::into_response)
+            {
                 None => return Err(ClientError::Stopped.into()),
                 Some(HubResponse::Events { events, .. }) => return Ok(events),
                 Some(HubResponse::Created { .. } | HubResponse::Progress { .. }) => {}

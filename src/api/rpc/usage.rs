@@ -91,8 +91,8 @@ impl Quotas for KvService {
         let spans = self.guard.auth.now().readable(&identity).map_err(ClientError::from)?;
         let _permit = account.take(Lane::Responses, limit * MAX_NAME_BYTES).await?;
         let _scan_guard = account.lock_scan().await;
-        let scan =
-            move || Some(reader.snapshot().fullest_quotas(reader.prefix_quotas()?, &prefix, &spans, limit));
+        let quotas = self.prefix_quotas.clone();
+        let scan = move || Some(reader.snapshot().fullest_quotas(quotas.as_deref()?, &prefix, &spans, limit));
         Ok(Response::new(long_work::read(scan).await?.unwrap_or_default()))
     }
 }

@@ -50,7 +50,7 @@ impl WatchService {
         extensions: Extensions,
         incoming: Streaming<pb::WatchRequest>,
     ) -> Result<WatchResponses, Status> {
-        let (requests, responses) = self.hub.open_for(Account::of(&extensions)).await.map_err(|stopped| {
+        let (requests, responses) = self.hub.open(Account::of(&extensions)).await.map_err(|stopped| {
             tracing::debug!(%stopped, "cannot open a watch stream");
             Status::from(ClientError::Stopped)
         })?;
@@ -183,7 +183,7 @@ impl WatchResponses {
                 }
                 continue;
             }
-            match self.responses.poll_shared(context) {
+            match self.responses.poll_next(context) {
                 Poll::Ready(Some(response)) => {
                     chunk.expect_messages(1 + self.responses.buffered());
                     if let Err(status) = self.add(response, &mut chunk) {
@@ -211,10 +211,10 @@ impl WatchResponses {
                 (None, _) => self.encode(response.answer, chunk),
                 (Some(shared), HubResponse::Events { id, revision, fragments: false, .. }) => chunk
                     .add_event_fields(*id, *revision, shared.fields(), |revision| self.headers.at(revision)),
-                (Some(_), _) => self.encode(response.unshare().answer, chunk),
+                (Some(_), _) => self.encode(response.into_response(), chunk),
             };
         }
-        let hub_response = response.unshare().answer;
+        let hub_response = response.into_response();
         let (started, metrics) = (Instant::now(), self.metrics.clone());
         let (seconds, events) = match &hub_response {
             HubResponse::Events { events, .. } => (&metrics.watch_events_seconds, events.len()),

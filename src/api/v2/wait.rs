@@ -17,7 +17,9 @@ use super::txn::{after, decode, key_at};
 use super::write::DELETION_MARKER;
 use crate::base::budget::{Lane, Permit, STREAM_BYTES};
 use crate::client_error::ClientError;
-use crate::pipeline::watch::{HubResponse, StreamRequests, StreamResponses, WatchCreate, WatchOptions};
+use crate::pipeline::watch::{
+    HubResponse, QueuedResponse, StreamRequests, StreamResponses, WatchCreate, WatchOptions,
+};
 use crate::wire::{EncodedEvent, EventType, KeyValue};
 
 struct Waiter {
@@ -61,7 +63,7 @@ impl V2Api {
         let create = WatchCreate { key: path.file_key(), range_end, start_revision, id: 0, wants: options };
         let stopped = |_| ClientError::Stopped;
         let permit = user.account.take_now(Lane::Calls, STREAM_BYTES)?;
-        let (requests, responses) = self.hub.open_for(&user.account).await.map_err(stopped)?;
+        let (requests, responses) = self.hub.open(&user.account).await.map_err(stopped)?;
         requests.create(create).await.map_err(stopped)?;
         let waiter = Waiter {
             api: self,
@@ -165,7 +167,7 @@ impl Waiter {
 
     async fn receive(&mut self) -> Result<(), V2Error> {
         self.changes.shrink_to_fit();
-        match poll_fn(|context| self.responses.poll_next(context)).await.map(|queued| queued.answer) {
+        match poll_fn(|context| self.responses.poll_next(context)).await.map(QueuedResponse::into_response) {
             Some(HubResponse::Events { events, .. }) => {
                 // The user may have lost the permission while waiting. The hub cannot check that, because the watched
                 // range is wider than the node.

@@ -31,7 +31,7 @@ thread_local! {
 /// A handle to one connection's memory account. It is cheap to clone, and every request of the connection carries it in
 /// its HTTP extensions.
 #[derive(Clone)]
-pub(crate) struct Account(pub(super) Arc<AccountState>);
+pub struct Account(pub(super) Arc<AccountState>);
 
 pub(super) struct AccountState {
     budget: Arc<Budget>,
@@ -68,7 +68,7 @@ struct UnsentBytes {
 }
 
 impl Account {
-    pub fn open(budget: &Arc<Budget>, client: String) -> Self {
+    pub(crate) fn open(budget: &Arc<Budget>, client: String) -> Self {
         let lane = |lane| LaneState {
             share: Allowance::new(budget.pool(lane).share_bytes),
             open_transfers: AtomicUsize::new(0),
@@ -100,13 +100,13 @@ impl Account {
     /// Marks the calling thread as one that serves clients. A request without a memory account would escape the memory
     /// budget there, so in a debug build it aborts the process. Every test of a route thus also checks that the route
     /// has an account.
-    pub fn require_on_this_thread() {
+    pub(crate) fn require_on_this_thread() {
         IS_REQUIRED.set(true);
     }
 
     /// Returns the memory account in a request's HTTP extensions. An application that calls the library's services
     /// directly sets none, and gets the unlimited internal account.
-    pub fn of(extensions: &Extensions) -> &Self {
+    pub(crate) fn of(extensions: &Extensions) -> &Self {
         extensions.get().unwrap_or_else(|| {
             debug_assert!(
                 !IS_REQUIRED.get(),
@@ -116,7 +116,7 @@ impl Account {
         })
     }
 
-    pub fn budget(&self) -> &Budget {
+    pub(crate) fn budget(&self) -> &Budget {
         &self.0.budget
     }
 
@@ -125,12 +125,12 @@ impl Account {
     }
 
     /// Returns the maximum memory that this connection may hold in `lane`.
-    pub fn share_bytes(&self, lane: Lane) -> usize {
+    pub(crate) fn share_bytes(&self, lane: Lane) -> usize {
         self.share(lane).capacity
     }
 
     /// Returns a memory reservation of zero bytes, which the caller can grow.
-    pub fn permit(&self, lane: Lane) -> Permit {
+    pub(crate) fn permit(&self, lane: Lane) -> Permit {
         Permit::empty(self.clone(), lane)
     }
 
@@ -138,7 +138,7 @@ impl Account {
     ///
     /// # Errors
     /// If `bytes` exceeds the per-request limit.
-    pub async fn take(&self, lane: Lane, bytes: usize) -> Result<Permit, Status> {
+    pub(crate) async fn take(&self, lane: Lane, bytes: usize) -> Result<Permit, Status> {
         let mut permit = self.permit(lane);
         permit.resize(bytes).await?;
         Ok(permit)
@@ -149,14 +149,14 @@ impl Account {
     ///
     /// # Errors
     /// If the memory is not available.
-    pub fn take_now(&self, lane: Lane, bytes: usize) -> Result<Permit, Status> {
+    pub(crate) fn take_now(&self, lane: Lane, bytes: usize) -> Result<Permit, Status> {
         let mut permit = self.permit(lane);
         permit.grow_now(bytes).map(|()| permit)
     }
 
     /// Returns whether the memory pool for watch events has free capacity. The delivery of events never waits for
     /// memory: while the pool is full, watchers fall behind and catch up later.
-    pub fn has_capacity_for_events(&self) -> bool {
+    pub(crate) fn has_capacity_for_events(&self) -> bool {
         let pool = self.budget().pool(Lane::Events);
         let has_capacity = pool.main.used() < pool.main.capacity;
         if !has_capacity {
@@ -168,7 +168,7 @@ impl Account {
     /// Takes memory for watch events without waiting. Succeeds if the connection holds little memory, or if the
     /// `events` pool is not full. With `is_light`, which says that the receiving stream holds little memory, the pool's
     /// reserve may be used even if the connection holds a lot.
-    pub fn take_for_events(&self, bytes: usize, is_light: bool) -> Option<Permit> {
+    pub(crate) fn take_for_events(&self, bytes: usize, is_light: bool) -> Option<Permit> {
         let mut permit = self.permit(Lane::Events);
         let is_reserved = permit.try_add_light(bytes) || (is_light && permit.try_add_reserve(bytes));
         if !is_reserved {
@@ -181,7 +181,7 @@ impl Account {
     ///
     /// # Errors
     /// If `bytes` exceeds the per-request limit.
-    pub fn check_size(&self, lane: Lane, bytes: usize) -> Result<(), Status> {
+    pub(crate) fn check_size(&self, lane: Lane, bytes: usize) -> Result<(), Status> {
         let max_bytes = self.budget().max_permit_bytes();
         if bytes <= max_bytes {
             return Ok(());
@@ -203,7 +203,7 @@ impl Account {
 
     /// Lets the other connections of this thread run first. Call this before work that takes more than a few
     /// microseconds. While the guard is held, other calls of this connection wait here.
-    pub async fn yield_to_others(&self) -> MutexGuard<'_, ()> {
+    pub(crate) async fn yield_to_others(&self) -> MutexGuard<'_, ()> {
         let guard = self.0.yield_lock.lock().await;
         tokio::task::yield_now().await;
         guard
@@ -211,30 +211,30 @@ impl Account {
 
     /// Waits until no other wide write, which compares or deletes many keys, is running on this member. The write must
     /// hold the guard until it has been applied.
-    pub async fn lock_wide_write(&self) -> OwnedMutexGuard<()> {
+    pub(crate) async fn lock_wide_write(&self) -> OwnedMutexGuard<()> {
         let _connection_guard = self.0.wide_write.lock().await;
         self.budget().wide_write.clone().lock_owned().await
     }
 
     /// Waits until the connection has no other index scan or usage report running.
-    pub async fn lock_scan(&self) -> MutexGuard<'_, ()> {
+    pub(crate) async fn lock_scan(&self) -> MutexGuard<'_, ()> {
         self.0.scan.lock().await
     }
 
     /// Waits until the connection is below its limit of concurrent logins. The login counts until the result is
     /// dropped.
-    pub async fn acquire_login_slot(&self) -> impl Send {
+    pub(crate) async fn acquire_login_slot(&self) -> impl Send {
         self.0.logins.acquire().await
     }
 
-    pub fn start_transfer(&self, lane: Lane) -> ClientTransfer {
+    pub(crate) fn start_transfer(&self, lane: Lane) -> ClientTransfer {
         self.0.lanes[lane as usize].open_transfers.fetch_add(1, Ordering::Relaxed);
         ClientTransfer(self.clone(), lane)
     }
 
     /// Wraps the body of a request whose memory is already reserved. Until the body is dropped, the client must keep
     /// sending, or it counts as stalled and may be disconnected.
-    pub fn track_request_body<B: Body<Data = Bytes>>(
+    pub(crate) fn track_request_body<B: Body<Data = Bytes>>(
         &self,
         body: B,
     ) -> impl Body<Data = Bytes, Error = B::Error> + use<B> {
@@ -246,7 +246,7 @@ impl Account {
     }
 
     /// Charges `bytes` plus `overhead` to this account until the returned buffer has been sent and dropped.
-    pub fn charge_until_sent(&self, lane: Lane, bytes: Bytes, overhead: usize) -> Bytes {
+    pub(crate) fn charge_until_sent(&self, lane: Lane, bytes: Bytes, overhead: usize) -> Bytes {
         let mut permit = self.permit(lane);
         if !permit.try_add_light(bytes.len() + overhead) {
             permit.overdraw(bytes.len() + overhead);
@@ -256,7 +256,7 @@ impl Account {
 
     /// Waits until the connection must be closed, because its client has stalled while holding memory that calls are
     /// waiting for.
-    pub async fn must_close(&self) {
+    pub(crate) async fn must_close(&self) {
         poll_fn(|context| {
             self.0.connection.register(context.waker());
             if self.0.must_close.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }

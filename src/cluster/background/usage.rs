@@ -50,8 +50,8 @@ fn export_space(reader: &Reader, metrics: &Metrics, parent: &[u8]) {
         bytes.push((vec![name.clone(), "history".to_owned()], share.history_bytes));
         keys.push((vec![name], share.keys));
     }
-    replace_series(&metrics.internal().prefix_keys, &keys);
-    replace_series(&metrics.internal().prefix_bytes, &bytes);
+    replace_series(&metrics.prefix_keys, &keys);
+    replace_series(&metrics.prefix_bytes, &bytes);
 }
 
 fn export_load(metrics: &Metrics, parent: &[u8]) {
@@ -69,10 +69,7 @@ fn export_load(metrics: &Metrics, parent: &[u8]) {
             (vec![name, "write".to_owned()], traffic.writes),
         ]
     };
-    replace_series(
-        &metrics.internal().prefix_calls,
-        &listed.into_iter().flat_map(series).collect::<Vec<_>>(),
-    );
+    replace_series(&metrics.prefix_calls, &listed.into_iter().flat_map(series).collect::<Vec<_>>());
 }
 
 /// Sets the given series, and then removes the series of all other prefixes. Resetting the gauges first would let a

@@ -41,7 +41,7 @@ struct State {
 
 impl BackupMonitor {
     pub fn new(recorder: Arc<Recorder>, metrics: Metrics) -> Self {
-        metrics.internal().backup_enabled.set(1);
+        metrics.backup_enabled.set(1);
         Self { recorder, metrics, state: Arc::default() }
     }
 
@@ -127,7 +127,7 @@ impl BackupMonitor {
         let now = self.recorder.now().time;
         let state = &mut *self.state.lock();
         if let (Some(time), None) = (state.saved_through, state.without_full_backup_since) {
-            self.metrics.internal().backup_last_save.set(time / 1_000_000);
+            self.metrics.backup_last_save.set(time / 1_000_000);
         }
         let since = [unsaved_since, state.without_full_backup_since].into_iter().flatten().min();
         let seconds = since.map_or(0, |since| now.saturating_sub(since).max(0) / 1_000_000);

@@ -16,7 +16,6 @@ use crate::base::whole_file;
 const FILE: &str = "backup.json";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(expecting = "struct BackupNote")]
 pub(crate) struct BackupState {
     pub timeline: u64,
     /// ID of the encryption key that this member last saw the backup use.
@@ -41,7 +40,6 @@ pub(crate) struct MemberLineage {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(expecting = "struct StoredNote")]
 struct StoredBackupState {
     target: String,
     #[serde(rename = "note")]

@@ -39,7 +39,7 @@ impl JoinPolicy {
         let initial = member.initial.iter().flat_map(|initial| initial.peer_urls.iter().cloned());
         Self {
             auth,
-            expects_auth: member.features.root_password_file.is_some(),
+            expects_auth: config.root_password_file.is_some(),
             is_peer_port_open: config.has_open_peer_port(),
             peer_tls,
             client_tls,

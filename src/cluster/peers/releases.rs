@@ -6,7 +6,7 @@ use tonic::Status;
 
 use super::Peers;
 use crate::base::ids::MemberId;
-use crate::base::version::{RELEASE, RELEASE_OF_MIXING};
+use crate::base::version::RELEASE_OF_MIXING;
 use crate::pipeline::consensus::Handle;
 
 impl Peers {
@@ -26,15 +26,6 @@ impl Peers {
         Err(Status::failed_precondition(
             "the cluster uses a feature that this member's release of Decklog does not support: upgrade it",
         ))
-    }
-
-    /// Checks that all members support this binary's release, so that data which older releases cannot read may be
-    /// written to the raft log.
-    ///
-    /// # Errors
-    /// `FailedPrecondition` or `Unavailable`, with the member that fails the check and the remedy.
-    pub fn all_know_this_release(&self) -> Result<(), Status> {
-        self.check_all_support(RELEASE)
     }
 
     /// Checks that all members except standbys (permanent learners) are connected, and run a Decklog release that

@@ -131,7 +131,7 @@ fn membership(ids: &[MemberId]) -> Membership {
 
 fn data_dir(dir: &std::path::Path) -> DataDir {
     let args: Vec<OsString> = vec!["--data-dir".into(), dir.join("data").into()];
-    let Ok(Invocation::Serve(config)) = config::load(args, &[], &|_| false) else {
+    let Ok(Invocation::Serve(config)) = config::load(args, &[], config::DataDirs::EMPTY) else {
         panic!("the arguments are a configuration");
     };
     let (joins, has_log, incarnation) = (false, false, Incarnation(5));
@@ -344,10 +344,10 @@ async fn a_member_with_a_too_old_release_is_refused() {
     let rig = Rig::new();
     let older = pb::Hello { release: 0, ..hello(CLUSTER, OTHER, LOCAL) };
     let peers = &rig.service.peers;
-    let refused = peers.all_know_this_release().expect_err("the other member was not met yet");
+    let refused = peers.check_all_support(RELEASE).expect_err("the other member was not met yet");
     assert!(refused.message().contains("member 2 () has not connected yet"), "{refused}");
     rig.service.identify(&older).await.expect("nothing is new yet");
-    let refused = peers.all_know_this_release().expect_err("the other member does not");
+    let refused = peers.check_all_support(RELEASE).expect_err("the other member does not");
     assert!(refused.message().contains("member 2 () does not support this request"), "{refused}");
     peers.0.tables.members.set_downgrade(Some("3.6.0".to_owned()));
     let refused = rig.service.identify(&older).await.expect_err("its release is too old");

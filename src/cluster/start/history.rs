@@ -37,7 +37,6 @@ pub(crate) struct Lineage {
 
 /// The record of a forced recovery, in which one member, the survivor, dropped all other members and continued alone.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(expecting = "struct Force")]
 pub(crate) struct ForcedRecovery {
     /// A random number that identifies this recovery.
     pub id: u64,

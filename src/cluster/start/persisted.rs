@@ -9,7 +9,6 @@ use super::history::{ForcedRecovery, Lineage, raised_above};
 use super::report::{BootstrapPlan, ClusterView, ListedMember};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(expecting = "struct StartNotes")]
 pub(crate) struct PersistedState {
     /// The member ID that this process will use. A cluster that lists this ID was bootstrapped or joined with this data
     /// directory.
@@ -120,7 +119,6 @@ pub(crate) struct LastWrite {
 
 /// A cluster with a different history that has replaced this member's cluster, and made this member stop serving.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(expecting = "struct Rival")]
 pub(crate) struct ConflictingCluster {
     /// The number that an operator passes to `--resume` to let a member that this split brain has stopped serve again.
     #[serde(rename = "tag")]
@@ -140,7 +138,6 @@ pub(crate) struct ConflictingCluster {
 /// Tracks when the backup last grew, to detect members that are unreachable but still running. The backup has had
 /// `segments` segments since the time `since`, as last seen by the process `run_id`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(expecting = "struct QuietBackup")]
 pub(crate) struct BackupActivity {
     pub segments: u64,
     pub since: u64,
@@ -153,7 +150,6 @@ pub(crate) struct BackupActivity {
 /// The state of the one-time code that this member offers to the operator for a forced recovery with
 /// `--continue-alone`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(expecting = "struct Offer")]
 pub(crate) struct CodeOffer {
     /// The term and index of the last log entry when this member offered the operator a recovery code (the one-time
     /// argument of `--continue-alone`). The offer is valid only while the log ends at this entry.

@@ -59,7 +59,6 @@ pub(crate) struct MemberReport {
 
 /// Why a member that reports `DirContents::Unopened` is not taking part in elections.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(expecting = "enum Standing")]
 pub(crate) enum UnopenedReason {
     /// The member is starting, and will take part shortly.
     #[default]
@@ -75,7 +74,6 @@ pub(crate) enum UnopenedReason {
 
 /// What the data directory of the reporting process contains.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(expecting = "enum Holding")]
 pub(crate) enum DirContents {
     #[serde(rename = "Nothing")]
     Empty {
@@ -184,7 +182,6 @@ pub(crate) struct ListedMember {
 
 /// Everything that determines the initial state of a new cluster. All initial members must agree on it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(expecting = "struct FoundingPlan")]
 pub(crate) struct BootstrapPlan {
     /// The initial members with their chosen IDs, ordered by name.
     #[serde(rename = "founders")]

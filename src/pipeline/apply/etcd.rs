@@ -122,7 +122,8 @@ impl Applier {
         identity: &Identity,
         [oldest, newest]: [EtcdPatch; 2],
     ) -> Result<Result<(), Rejection>, Error> {
-        let ambiguous = |reason: &str| UndecodableEntry::for_etcd_entry(position.index.0, reason);
+        let ambiguous =
+            |reason: &str| UndecodableEntry::OfEtcd { index: position.index.0, reason: reason.to_owned() };
         let check = |etcd| self.check_as_etcd(kind, identity, etcd);
         if let Kind::Txn(txn) = kind
             && self.checks_permissions()
@@ -189,7 +190,7 @@ impl Applier {
             ),
             _ => return Ok(()),
         };
-        Err(UndecodableEntry::for_etcd_entry(position.index.0, &reason).into())
+        Err(UndecodableEntry::OfEtcd { index: position.index.0, reason }.into())
     }
 
     fn check_as_etcd(&self, kind: &Kind, identity: &Identity, etcd: EtcdPatch) -> Result<(), Rejection> {
@@ -310,6 +311,7 @@ mod tests {
 
     use super::*;
     use crate::base::ids::{LogIndex, Term};
+    use crate::pipeline::apply::Unobserved;
     use crate::state::ReplicatedState;
     use crate::state::members::Membership;
     use crate::storage::MemoryStore;
@@ -331,7 +333,7 @@ mod tests {
             let entry = command::etcd::encode_entry(Kind::MemberChange(change).into(), id)
                 .expect("etcd has this command");
             let position = LogPosition { index: LogIndex(id), term: Term(1) };
-            applier.apply(position, &entry, &mut |_, _| {}).map_err(|error| error.to_string())?;
+            applier.apply(position, &entry, &mut Unobserved).map_err(|error| error.to_string())?;
         }
         Ok(members.now().learners().len())
     }

@@ -136,10 +136,8 @@ mod tests {
         });
         let entry = Batch { commands: commands.collect(), ..Batch::default() }.encode_to_vec().into();
         let (position, mut outcomes) = (LogPosition { index: LogIndex(1), term: Term(1) }, Vec::new());
-        let collect: &mut dyn FnMut(&'static str, &crate::state::command::CommandResult) =
-            &mut |_, outcome| outcomes.push(outcome.clone());
         Applier::new(state, LogPosition::default())
-            .apply_without_caller(position, &entry, collect)
+            .apply_without_caller(position, &entry, &mut outcomes)
             .expect("the entry is valid");
         outcomes
     }

@@ -68,6 +68,8 @@ pub struct NodeOptions {
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
     pub pre_vote: bool,
+    /// Whether this member transfers leadership to other voters when it can (`--avoid-leading`).
+    pub avoids_leading: bool,
     /// The newest entry that the recovered state contains.
     pub applied: LogIndex,
     /// The membership as of the `applied` entry.
@@ -233,7 +235,7 @@ impl Node {
             reports: BTreeMap::new(),
             stalls: BTreeMap::new(),
             followed_until: 0,
-            avoids_leading: false,
+            avoids_leading: options.avoids_leading,
         };
         node.after_raft_call();
         Ok(node)

@@ -199,6 +199,7 @@ impl Mailbox {
     }
 
     /// Takes all work without waiting, so that a simulation can drive the store.
+    #[cfg(test)]
     pub fn take_now(&self) -> StoreWork {
         self.take_all(&mut self.waiting.lock())
     }

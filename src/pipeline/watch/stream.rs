@@ -37,19 +37,11 @@ pub struct HubHandle {
 pub struct HubStopped;
 
 impl HubHandle {
-    /// Opens a stream without a memory limit. Streams for clients must use `open_for`.
+    /// Opens a stream whose watchers and events are charged to `account` in the memory budget.
     ///
     /// # Errors
     /// When the server is stopping.
-    pub async fn open(&self) -> Result<(StreamRequests, StreamResponses), HubStopped> {
-        self.open_for(Account::internal()).await
-    }
-
-    /// Opens a stream whose watchers and events are charged to `account` in the memory budget.
-    pub(crate) async fn open_for(
-        &self,
-        account: &Account,
-    ) -> Result<(StreamRequests, StreamResponses), HubStopped> {
+    pub async fn open(&self, account: &Account) -> Result<(StreamRequests, StreamResponses), HubStopped> {
         let id = StreamId(self.next_stream.fetch_add(1, Ordering::Relaxed));
         let (sender, receiver) = mpsc::channel(self.queued_sends);
         let unread = Arc::new(Unread::default());
@@ -171,12 +163,6 @@ impl StreamResponses {
 
     /// Polls for the next response. Returns `None` once the hub has closed the stream.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<QueuedResponse>> {
-        self.poll_shared(context).map(|next| next.map(QueuedResponse::unshare))
-    }
-
-    /// Polls for the next response. Unlike `poll_next`, it leaves events that other watchers also receive in
-    /// `QueuedResponse::shared`.
-    pub(crate) fn poll_shared(&mut self, context: &mut Context<'_>) -> Poll<Option<QueuedResponse>> {
         loop {
             let next = self.buffered_responses.next();
             self.unreleased_bytes += next.as_ref().map_or(0, QueuedResponse::bytes);

@@ -115,18 +115,13 @@ impl HubInput {
         }
     }
 
-    /// Delivers changes that readers can already see. If the hub is idle, the calling thread serves the watchers
-    /// itself, which is cheaper than waking the hub's thread. Otherwise, the changes are queued as in `publish`.
+    /// Sends `replies`, and then delivers changes that readers can already see. If the hub is idle, the calling thread
+    /// serves the watchers itself, which is cheaper than waking the hub's thread, and a front-end thread that gets both
+    /// a reply and an event is woken only once. Otherwise, the changes are queued as in `publish`.
     ///
     /// # Errors
     /// A disk error.
-    pub fn deliver(&mut self, revision: Revision, changes: Vec<Change>) -> Result<(), mvcc::Error> {
-        self.deliver_after(&mut Outbox::default(), revision, changes)
-    }
-
-    /// Sends `replies`, and then delivers changes as `deliver` does. If the hub is idle, a front-end thread that gets
-    /// both a reply and an event is woken only once.
-    pub(crate) fn deliver_after(
+    pub(crate) fn deliver(
         &mut self,
         replies: &mut Outbox,
         revision: Revision,

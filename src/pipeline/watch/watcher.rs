@@ -255,12 +255,12 @@ impl QueuedResponse {
         Self { answer: response, shared: None, _permit: permit }
     }
 
-    /// Copies any shared events into the response itself.
-    pub(crate) fn unshare(mut self) -> Self {
-        if let (Some(shared), HubResponse::Events { events, .. }) = (self.shared.take(), &mut self.answer) {
+    /// Returns the response, with a copy of any events that it shares with other watchers.
+    pub fn into_response(mut self) -> HubResponse {
+        if let (Some(shared), HubResponse::Events { events, .. }) = (&self.shared, &mut self.answer) {
             events.clone_from(&shared.events);
         }
-        self
+        self.answer
     }
 
     /// Returns the encoded size of the response's events.

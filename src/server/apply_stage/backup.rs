@@ -34,7 +34,7 @@ impl CheckedBackup {
     /// # Errors
     /// The key file or the settings of S3 are wrong, or a new backup's path includes shell syntax.
     pub fn of(server: &Config) -> Result<Option<Self>, Error> {
-        let Some(config) = &server.member.features.backup else { return Ok(None) };
+        let Some(config) = &server.backup else { return Ok(None) };
         check_shell_syntax(config, &server.data_dir)?;
         if let BackupLocation::Directory(directory) = &config.location
             && let (Ok(directory), Ok(data_dir)) = (absolute(directory), absolute(&server.data_dir))
@@ -44,7 +44,7 @@ impl CheckedBackup {
         }
         let opened = Archive::open(&config.location, config.key_file.as_deref(), &config.variables);
         let archive =
-            opened.map_err(|error| Error::startup_refused(format!("cannot use the backup: {error}")))?;
+            opened.map_err(|error| Error::StartupRefused(format!("cannot use the backup: {error}")))?;
         // The peer URLs are used to detect a copied data directory. Normalize their scheme, so that enabling peer TLS
         // does not look like a copy.
         let mut urls: Vec<String> = server
@@ -77,7 +77,7 @@ impl ApplyStage {
         };
         let key = archive.key_id().unwrap_or("none");
         tracing::info!(to = %config.location, keep = ?config.retention, key, "starting the continuous backup");
-        self.metrics.internal().backup_path_has_shell_syntax.set(config.shell_syntax.is_some().into());
+        self.metrics.backup_path_has_shell_syntax.set(config.shell_syntax.is_some().into());
         let host = ServerHost {
             consensus: self.consensus.clone(),
             member: data_dir.member(),
@@ -117,7 +117,7 @@ fn check_shell_syntax(config: &BackupConfig, data_dir: &Path) -> Result<(), Erro
     if PathUse::of(Path::new("."), data_dir) < PathUse::Leftovers
         && matches!(directory.try_exists(), Ok(false))
     {
-        return Err(Error::startup_refused(format!(
+        return Err(Error::StartupRefused(format!(
             "--backup-to includes {syntax}, so the backup would be written to {path}; {remedy}"
         )));
     }

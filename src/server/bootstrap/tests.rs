@@ -141,7 +141,9 @@ fn config(data_dir: &std::path::Path, initial: &str) -> Config {
         &format!("--initial-cluster={initial}"),
         &format!("--initial-advertise-peer-urls={LOCAL_URL}"),
     ];
-    match config::load(args.iter().map(Into::into).collect(), &[], &|_| false).expect("a configuration") {
+    match config::load(args.iter().map(Into::into).collect(), &[], config::DataDirs::EMPTY)
+        .expect("a configuration")
+    {
         Invocation::Serve(config) => *config,
         Invocation::Print(text) => panic!("{text}"),
     }

@@ -165,7 +165,7 @@ impl<'a> Import<'a> {
         let mut copied = self.conversion.report_copy(database.pair_bytes());
         let (received, old) = std::thread::scope(|threads| {
             let hashing = threads.spawn(|| etcd_files::hash_kv(&database_path, 0));
-            let received = database.fill_with_progress(incoming, (applied, &members), &mut copied);
+            let received = database.fill(incoming, applied, &members, &mut copied);
             (received, hashing.join().expect("hashing does not panic"))
         });
         let received = received?;
@@ -185,7 +185,7 @@ impl<'a> Import<'a> {
         // written to the store.
         (committed.index.0 + 1..=log.last())
             .try_for_each(|index| apply(&mut applier, &log, index).map(drop))?;
-        Ok(datadir::complete_for(&paths.member_dir, &identity, release)?)
+        Ok(datadir::complete(&paths.member_dir, &identity, release)?)
     }
 
     /// Returns the entry after which the new WAL starts. The WAL excludes committed entries whose effect may be known

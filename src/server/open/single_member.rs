@@ -70,7 +70,7 @@ impl OpenedLog {
             let outcome = applier.apply_without_caller(position, &entry.data, &mut Unobserved);
             outcome.map_err(|error| failed(error.to_string()))?;
         }
-        self.data_dir.format().raise_for(applier.needed_release())?;
+        self.data_dir.format().raise(applier.needed_release())?;
         store.write(&applier.publish().store_batch)?;
 
         let mut members = Membership::clone(&members.now());

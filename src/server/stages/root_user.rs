@@ -55,7 +55,7 @@ pub(super) struct RootSetup {
 pub(in crate::server) fn check_root_password_file(config: &Config) -> Result<(), Error> {
     let is_first_start =
         || !DataDirPaths::of(&config.data_dir, config.wal_dir.as_deref()).identity().exists();
-    match &config.member.features.root_password_file {
+    match &config.root_password_file {
         Some(file) if is_first_start() => read(file).map(drop),
         _ => Ok(()),
     }
@@ -70,7 +70,7 @@ pub(super) fn record_restored_users(
     users: &UserDirectory,
 ) -> Result<(), Error> {
     let is_restored_open = applied.term <= RESTORED.term && users.is_used() && !users.is_enabled();
-    if is_restored_open && config.member.features.root_password_file.is_some() {
+    if is_restored_open && config.root_password_file.is_some() {
         DataDirPaths::of(&config.data_dir, None).record_restored_users(other_changes_since_restore(users))?;
     }
     Ok(())
@@ -80,7 +80,7 @@ impl RootSetup {
     /// Returns `None` if `--initial-root-password-file` is not set.
     pub(super) fn of(stages: &Stages, config: &Config) -> Option<Self> {
         Some(Self {
-            file: config.member.features.root_password_file.clone()?,
+            file: config.root_password_file.clone()?,
             paths: DataDirPaths::of(&config.data_dir, None),
             consensus: stages.consensus.clone(),
             tables: stages.tables.clone(),
@@ -262,5 +262,5 @@ fn read(file: &NamedFile) -> Result<String, Error> {
 
 fn refusal(file: &NamedFile, cause: impl std::fmt::Display) -> Error {
     let reason = format!("cannot use {} {}: {cause}", file.setting, file.path.display());
-    Error::startup_refused(reason)
+    Error::StartupRefused(reason)
 }

@@ -61,8 +61,8 @@ impl Stages {
             services,
             http,
             reporter: self.reporter(config, &handles.consensus),
-            serves_ui: config.member.features.serves_ui,
-            copy: config.member.features.copy,
+            serves_ui: config.serves_ui,
+            copy: config.copy,
             takes_json: config.listen.json,
             peer_http: PeerEndpoints {
                 cluster: self.data_dir.cluster(),
@@ -164,13 +164,14 @@ impl Stages {
         let guard = self.guard(config, consensus);
         let kv = rpc::KvService {
             consensus: consensus.clone(),
-            reader: reader.clone().with_prefix_quotas(config.member.features.prefix_quotas.clone()),
+            reader: reader.clone(),
+            prefix_quotas: config.prefix_quotas.clone(),
             headers: headers.clone(),
             quota: quota.clone(),
             removed_through: self.swept_through.clone(),
             max_txn_ops: config.limits.max_txn_ops,
             max_request_bytes: config.limits.max_request_bytes,
-            serves_ui: config.member.features.serves_ui,
+            serves_ui: config.serves_ui,
             metrics: metrics.clone(),
             guard: guard.clone(),
         };

@@ -38,7 +38,7 @@ pub(in crate::server) async fn refuse_standby_beside_etcd(config: &Config, tls: 
         }),
         false => lists_etcd(config, tls).await,
     };
-    if is_beside_etcd { Err(Error::startup_refused(REFUSAL.to_owned())) } else { Ok(()) }
+    if is_beside_etcd { Err(Error::StartupRefused(REFUSAL.to_owned())) } else { Ok(()) }
 }
 
 /// Waits until this member is a standby of a mixed cluster, and returns why it must stop. This covers clusters in which

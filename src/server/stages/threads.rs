@@ -8,6 +8,7 @@ use tokio::sync::mpsc;
 use crate::pipeline::{apply, consensus, persist};
 use crate::server::stop::StageExit;
 use crate::server::{CHECK_DISK, Error, turn};
+use crate::state::command::UndecodableEntry;
 use crate::state::mvcc;
 
 pub(super) struct StageThreads {
@@ -80,7 +81,7 @@ impl StageError for turn::Error {
     }
 
     fn remedy(&self) -> &'static str {
-        if matches!(self, Self::Apply(apply::Error::Entry(entry)) if entry.is_etcd_entry()) {
+        if matches!(self, Self::Apply(apply::Error::Entry(UndecodableEntry::OfEtcd { .. }))) {
             ""
         } else {
             CHECK_DISK

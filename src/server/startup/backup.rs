@@ -78,9 +78,8 @@ impl BackupReader {
     /// Returns the cached result of reading the backup, or `None` if the backup must be read again. An expired result
     /// is returned one last time, so that a slow poll of the peers cannot make every result expire before it is used.
     pub fn content(&mut self) -> Option<BackupContent> {
-        let member = &self.config.member;
         match &self.last {
-            _ if member.features.backup.is_none() && member.features.restore.source.is_none() => {
+            _ if self.config.backup.is_none() && self.config.restore.source.is_none() => {
                 Some(BackupContent::Empty)
             }
             Some((_, until)) if Instant::now() > *until => self.last.take().map(|(content, _)| content),
@@ -145,9 +144,8 @@ pub(in crate::server) fn end_of(config: &Config, cluster: u64) -> Result<BackupE
 /// Chooses the data to restore, or returns `None` if the cluster starts empty. An error is the reason to wait,
 /// including its remedy.
 fn choose_initial_data(config: &Config) -> Result<Option<InitialData>, String> {
-    let (flags, configured_id) = (&config.member.features.restore, config.member.cluster_id.0);
-    let location =
-        config.member.features.backup.as_ref().map(|backup| backup.location.to_string()).unwrap_or_default();
+    let (flags, configured_id) = (&config.restore, config.member.cluster_id.0);
+    let location = config.backup.as_ref().map(|backup| backup.location.to_string()).unwrap_or_default();
     let unusable = |error: Error| format!("the backup in {location} cannot be used: {error}. Fix this error");
     let (own, code) = (Listing::own(config).map_err(unusable)?, flags.code.as_deref());
     let summary = own.as_ref().map(|own| own.summary.clone()).unwrap_or_default();
@@ -180,7 +178,7 @@ fn choose_initial_data(config: &Config) -> Result<Option<InitialData>, String> {
     let Some(mut own) = own else { return Ok(None) };
     match own.choose(configured_id, code).map_err(unusable)? {
         RestoreChoice::Nothing if flags.restores_latest => {
-            if config.member.features.backup.as_ref().is_some_and(|it| may_be_unmounted(&it.location)) {
+            if config.backup.as_ref().is_some_and(|it| may_be_unmounted(&it.location)) {
                 return Err(format!(
                     "--restore-from-backup is set, and the backup directory {location} does not exist. Mount its \
                      volume, or correct --backup-to. To start empty, create that directory"
@@ -252,7 +250,7 @@ fn choose_from_source(
 }
 
 fn restore(config: &Config, text: &str) -> Result<(), Error> {
-    let (own, source) = (Listing::own(config)?, config.member.features.restore.source.as_ref());
+    let (own, source) = (Listing::own(config)?, config.restore.source.as_ref());
     let replaces = own.as_ref().map(|own| own.summary.timeline_ends()).unwrap_or_default();
     let other = || Error::OtherSource(text.to_owned());
     let raised = match InitialData::parse(text).ok_or_else(other)? {
@@ -273,8 +271,8 @@ fn restore(config: &Config, text: &str) -> Result<(), Error> {
                     "keys in the snapshot refer to missing leases, which are given the maximum TTL"
                 );
             }
-            server::restore_replacing(config, &replaces, |store, position, members| {
-                state.fill(store, position, members).map_err(Error::from)
+            server::restore(config, &replaces, |store, position, members| {
+                state.fill(store, position, members, &mut |_| {}).map_err(Error::from)
             })?;
             raised
         }
@@ -296,7 +294,7 @@ fn restore_point(
     let replay = archive.replay_to(point)?;
     let (date, age) = (format_time(replay.point.time), format_interval(replay.point.time, records::now()));
     tracing::warn!(%point, date, age, keys = replay.keys(), "restoring from the backup");
-    server::restore_replacing(config, replaces, |store, position, members| {
+    server::restore(config, replaces, |store, position, members| {
         let state = (archive, &replay, point.start_revision);
         server::fill_from_backup(state, store, position, members, &|_| {}).map_err(Error::from)
     })?;
@@ -322,7 +320,7 @@ fn identify(file: &Path) -> Result<(String, i64), Error> {
 
 impl Listing {
     fn own(config: &Config) -> Result<Option<Self>, Error> {
-        let Some(own) = &config.member.features.backup else { return Ok(None) };
+        let Some(own) = &config.backup else { return Ok(None) };
         Self::of(Archive::open(&own.location, own.key_file.as_deref(), &own.variables)?).map(Some)
     }
 

@@ -35,8 +35,8 @@ pub(super) fn of(config: &Config) -> StartFlags {
         resume_code: auto.resume,
         service: auto.service.as_ref().map(Url::to_string),
         fixed_state: None,
-        expects_data: member.features.restore.expects_data || member.features.restore.code.is_some(),
-        accepts_restore: member.features.restore.code.is_some(),
+        expects_data: config.restore.expects_data || config.restore.code.is_some(),
+        accepts_restore: config.restore.code.is_some(),
         recovery_code: auto.recovery_code,
         url_mismatch: auto.url_mismatch,
         ..common

@@ -40,7 +40,7 @@ pub(super) fn check(config: &Config, wal: &OpenedLog, store: &OpenedStore) -> Re
     let setting = &ignored.setting;
     if !own.has_any_url(&ignored.urls) {
         let reason = format!("{setting} is ignored, so this member would serve alone: {explanation}");
-        return Err(Error::startup_refused(reason));
+        return Err(Error::StartupRefused(reason));
     }
     tracing::warn!("{setting} is ignored, and this member serves alone: {explanation}");
     Ok(())

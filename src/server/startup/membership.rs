@@ -117,7 +117,7 @@ impl Startup {
         if let Some(refusal) = start::force_refusal(view, &self.tls).await {
             self.decider.persisted.member.has_refused_force_flag = true;
             self.save_state().await?;
-            return Err(Error::startup_refused(refusal.to_string()));
+            return Err(Error::StartupRefused(refusal.to_string()));
         }
         // The next startup compares this record with the metadata files, so it must come from them too.
         let stored = stored_view(wal.data_dir.identity(), wal.data_dir.known());

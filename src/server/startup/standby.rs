@@ -18,13 +18,13 @@ pub(in crate::server) fn check_standby_flag(config: &Config) -> Result<(), Error
     if !config.member.is_standby
         && let Some(reason) = DivergedMark::of(&config.data_dir).reason()
     {
-        return Err(Error::startup_refused(format!("cannot start without --standby: {reason}")));
+        return Err(Error::StartupRefused(format!("cannot start without --standby: {reason}")));
     }
     // Refuse early if `--standby` is combined with flags that bootstrap a cluster. The startup decision makes the same
     // check, but by then the process has created certificates and registered for discovery.
     let refusal =
         flags::of(config).standby_bootstrap_error().filter(|_| !datadir::is_initialised(&config.data_dir));
-    refusal.map_or(Ok(()), |why| Err(Error::startup_refused(why.to_string())))
+    refusal.map_or(Ok(()), |why| Err(Error::StartupRefused(why.to_string())))
 }
 
 impl Startup {
@@ -47,7 +47,7 @@ impl Startup {
         let [committed, _] =
             memberships_in_wal(&wal.content, store.store.applied().index, stored).map_err(Error::from_wal)?;
         if committed.mixed().is_some() {
-            return Err(Error::startup_refused(Wait::LearnerOfEtcdIsForced(flag).to_string()));
+            return Err(Error::StartupRefused(Wait::LearnerOfEtcdIsForced(flag).to_string()));
         }
         // Outside auto mode, `admit_force` polls for every member. It records a refusal, so that a restart with the same
         // flags cannot act while the standby's link is down.
@@ -55,7 +55,7 @@ impl Startup {
             return Ok(());
         }
         let Some(url) = start::serving_voter(view, &self.tls).await else { return Ok(()) };
-        Err(Error::startup_refused(Wait::StandbyIsForced { flag, url }.to_string()))
+        Err(Error::StartupRefused(Wait::StandbyIsForced { flag, url }.to_string()))
     }
 
     /// Refuses to start a standby (a permanent learner) whose `--continue-alone` code had no effect. Other members
@@ -70,7 +70,7 @@ impl Startup {
             return Ok(());
         }
         self.check_learner_recovery(&view, wal, store).await?;
-        Err(Error::startup_refused(Wait::StandbyHasSpentCode.to_string()))
+        Err(Error::StartupRefused(Wait::StandbyHasSpentCode.to_string()))
     }
 
     /// Logs how to fail over to this member if it is a standby (a permanent learner) that has no leader. With

@@ -215,25 +215,16 @@ impl Restore {
         &self.missing_leases
     }
 
-    /// Writes the snapshot's complete state to `store`, with `members` as the membership of the new cluster.
+    /// Writes the snapshot's complete state to `store`, with `members` as the membership of the new cluster. After each
+    /// key-value pair, calls `copied` with the bytes copied so far. Their final total is `pair_bytes()`.
     ///
     /// # Errors
     /// `Io`, `Damaged`, or a disk error in the store.
     pub fn fill(
         self,
-        store: IncomingSnapshot,
+        mut store: IncomingSnapshot,
         position: LogPosition,
         members: &Membership,
-    ) -> Result<ReceivedSnapshot, Error> {
-        self.fill_with_progress(store, (position, members), &mut |_| {})
-    }
-
-    /// Writes the snapshot's complete state to `store`, as `fill` does. After each key-value pair, calls `copied` with
-    /// the bytes copied so far. Their final total is `pair_bytes()`.
-    pub(crate) fn fill_with_progress(
-        self,
-        mut store: IncomingSnapshot,
-        (position, members): (LogPosition, &Membership),
         copied: &mut dyn FnMut(u64),
     ) -> Result<ReceivedSnapshot, Error> {
         let Self { file, keys, mut rows, revision, compacted, is_bumped, .. } = self;

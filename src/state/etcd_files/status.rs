@@ -66,19 +66,6 @@ impl SnapshotStatus {
     }
 }
 
-/// Verifies a snapshot file against the SHA-256 digest at its end.
-///
-/// # Errors
-/// `NoDigest`, `WrongDigest`, `Io`; `Damaged` if the file is truncated or is not a snapshot.
-pub fn check_digest(path: &Path) -> Result<(), Error> {
-    check_digest_with_progress(path, &mut |_| {})
-}
-
-/// Verifies a snapshot file against its digest, and calls `checked` with the number of bytes read so far.
-pub(crate) fn check_digest_with_progress(path: &Path, checked: &mut dyn FnMut(u64)) -> Result<(), Error> {
-    checked_digest(path, checked).map(drop)
-}
-
 /// Verifies a snapshot file against its digest, and returns the digest. Calls `checked` with the number of bytes read
 /// so far.
 pub(crate) fn checked_digest(path: &Path, checked: &mut dyn FnMut(u64)) -> Result<[u8; 32], Error> {

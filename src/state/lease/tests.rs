@@ -77,7 +77,7 @@ fn a_restart_continues_from_the_last_checkpoint() {
     let store = crate::storage::MemoryStore::new();
     let tables = leases.take_rows();
     store.write(&crate::storage::StoreBatch { tables, ..Default::default() }).expect("written");
-    let recovered = Leases::recover(&store, &[]).expect("recovered");
+    let recovered = Leases::recover(&store, Default::default()).expect("recovered");
     assert_eq!(
         recovered.time_to_live(LeaseId(7), false, now).map(|t| (t.remaining, t.granted)),
         Some((600, 1000))

@@ -9,11 +9,11 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::range::KeyRange;
-use super::{Error, RangeResult, Snapshot, TxnWrite};
+use super::{Error, Snapshot, TxnWrite};
 use crate::base::ids::Revision;
 use crate::wire::KeyValue;
 use crate::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use crate::wire::etcdserverpb::{Compare, RangeRequest, TxnRequest};
+use crate::wire::etcdserverpb::{Compare, TxnRequest};
 
 /// The number of range compares that a transaction evaluates individually. Any further ones are evaluated together in a
 /// single pass over the keys.
@@ -21,10 +21,6 @@ const MAX_SINGLE_RANGES: usize = 2;
 
 /// A state that a transaction can read: a reader's snapshot, or the command that is being applied.
 pub trait Readable {
-    /// # Errors
-    /// `Compacted`, `FutureRevision`, a storage error.
-    fn range(&self, request: &RangeRequest) -> Result<RangeResult, Error>;
-
     /// Returns every existing key in the range, in order. Unless `values` is set, the value and lease are omitted,
     /// because the index does not have them.
     ///
@@ -52,10 +48,6 @@ pub trait Readable {
 }
 
 impl Readable for Snapshot {
-    fn range(&self, request: &RangeRequest) -> Result<RangeResult, Error> {
-        self.range(request)
-    }
-
     fn pairs(&self, range: &KeyRange, values: bool) -> Result<Vec<KeyValue>, Error> {
         self.source().key_values(range, values)
     }
@@ -79,10 +71,6 @@ impl Readable for Snapshot {
 }
 
 impl Readable for TxnWrite<'_> {
-    fn range(&self, request: &RangeRequest) -> Result<RangeResult, Error> {
-        self.range(request)
-    }
-
     fn pairs(&self, range: &KeyRange, values: bool) -> Result<Vec<KeyValue>, Error> {
         self.pairs(range, values)
     }
@@ -103,19 +91,6 @@ impl Readable for TxnWrite<'_> {
     fn compacted(&self) -> Revision {
         self.compacted()
     }
-}
-
-/// Checks whether every compare succeeds.
-///
-/// # Errors
-/// A storage error.
-pub fn all_hold(state: &impl Readable, compares: &[Compare]) -> Result<bool, Error> {
-    for compare in compares {
-        if !holds(state, compare)? {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }
 
 /// Evaluates the compares of a transaction and its nested transactions. All range compares together read each key at

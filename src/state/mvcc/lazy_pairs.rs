@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::Error;
 use super::history::PairLocation;
-use super::read::{Reader, Snapshot, View};
+use super::read::{Snapshot, View};
 use super::source::{ReadOptions, Source};
 use super::transfer::CompactionPin;
 use super::tree::Tree;
@@ -68,16 +68,6 @@ pub struct LazyPairs {
     part_bytes: usize,
 }
 
-/// The number of bytes of a large response that may be read at a time.
-pub struct MemoryPermit(usize);
-
-impl Reader {
-    #[deprecated(since = "0.2.0", note = "the server takes this memory from its budget, so this never waits")]
-    pub async fn memory_permit(&self, bytes: usize) -> MemoryPermit {
-        MemoryPermit(bytes)
-    }
-}
-
 impl LazyPairs {
     /// Prepares to read the pairs in parts. `pin` must protect them from compaction until the time passed to it.
     ///
@@ -102,11 +92,6 @@ impl LazyPairs {
     /// same blocks repeatedly.
     pub fn needed_memory(&self) -> Option<usize> {
         self.needed_memory
-    }
-
-    #[deprecated(since = "0.2.0", note = "the server chooses the size of parts")]
-    pub fn set_permit(&mut self, memory_permit: MemoryPermit) {
-        self.set_part_bytes(memory_permit.0);
     }
 
     pub(crate) fn set_part_bytes(&mut self, bytes: usize) {

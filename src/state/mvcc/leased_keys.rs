@@ -8,7 +8,6 @@ use std::hash::{BuildHasher, RandomState};
 use bytes::Bytes;
 use hashbrown::HashTable;
 
-use super::Attachment;
 use crate::base::capacity::shrink_if_sparse;
 use crate::base::ids::LeaseId;
 
@@ -18,7 +17,7 @@ const TABLES: usize = 256;
 const LENGTH_BYTES: usize = size_of::<u32>();
 
 #[derive(Default)]
-pub(crate) struct LeasedKeys {
+pub struct LeasedKeys {
     /// The hash tables that locate each attached key. They are allocated when the first key is attached.
     tables: Vec<HashTable<KeyLocation>>,
     hasher: RandomState,
@@ -88,12 +87,6 @@ impl KeyList {
 }
 
 impl LeasedKeys {
-    pub fn from_attachments(attachments: &[Attachment]) -> Self {
-        let mut keys = Self::default();
-        attachments.iter().for_each(|Attachment { key, lease }| keys.attach(key, *lease));
-        keys
-    }
-
     pub fn count(&self) -> usize {
         self.count
     }

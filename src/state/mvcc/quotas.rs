@@ -3,7 +3,6 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -16,14 +15,6 @@ use crate::storage::CHANGE_KEY_BYTES;
 use crate::wire::console::{PrefixQuotasResponse, QuotaUse};
 
 impl Reader {
-    pub(crate) fn with_prefix_quotas(self, prefix_quotas: Option<Arc<PrefixQuotas>>) -> Self {
-        Self { prefix_quotas, ..self }
-    }
-
-    pub(crate) fn prefix_quotas(&self) -> Option<&PrefixQuotas> {
-        self.prefix_quotas.as_deref()
-    }
-
     /// Returns the part of the store's logical size (`dbSizeInUse`) that the newest versions of existing keys take.
     /// Nearly all of the remainder is history.
     pub(crate) fn live_bytes_in_use(&self) -> u64 {

@@ -7,15 +7,15 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 
+use super::Error;
 use super::history::{PairLocation, Version};
 use super::read::Snapshot;
 use super::source::Source;
 use super::tree::Entry;
-use super::{Error, ReadCost};
 use crate::base::ids::Revision;
 use crate::base::yielding::YieldCounter;
+use crate::wire::etcdserverpb::RangeRequest;
 use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
-use crate::wire::etcdserverpb::{RangeRequest, TxnRequest};
 use crate::wire::{EncodedKeyValue, KeyValue};
 
 /// The keys that a request selects by `key` and `range_end`.
@@ -71,11 +71,6 @@ impl Snapshot {
     /// keys, so it is cheap, but may be too low for long ranges.
     pub fn estimate(&self, request: &RangeRequest) -> u64 {
         self.source().estimate(request)
-    }
-
-    /// Estimates how many keys a read-only transaction reads, including those read by its compares.
-    pub fn estimate_txn(&self, request: &TxnRequest) -> u64 {
-        ReadCost::for_txn(self, request).keys
     }
 
     /// Returns a cursor that reads the range in chunks at one revision, in key order. If the sort target is not the

@@ -76,16 +76,12 @@ impl TxnGaps {
 }
 
 impl Snapshot {
-    /// Executes a range and returns the encoded response, using `header` with the revision filled in.
+    /// Executes a range and returns the encoded response, using `header` with the revision filled in. Pairs are loaded
+    /// immediately only if `may_load` allows it.
     ///
     /// # Errors
     /// The errors of `range`, and `TooLong`. Also `Compacted` if a newer compaction was published.
-    pub fn answer(&self, request: &RangeRequest, header: &ResponseHeader) -> Result<RangeOutput, Error> {
-        self.respond_within(request, header, &mut |_| true)
-    }
-
-    /// Executes a range and returns the encoded response. Pairs are loaded immediately only if `may_load` allows it.
-    pub(crate) fn respond_within(
+    pub fn respond(
         &self,
         request: &RangeRequest,
         header: &ResponseHeader,
@@ -117,17 +113,12 @@ impl Snapshot {
     }
 
     /// Returns the encoded response to a transaction that has only ranges. `path` gives the branches to take, and must
-    /// come from evaluating the compares on this snapshot.
+    /// come from evaluating the compares on this snapshot. Pairs are loaded immediately only if `may_load` allows it.
+    /// `needs_leases` selects the `keys_only` ranges that must include leases.
     ///
     /// # Errors
     /// `Compacted`, `FutureRevision`, `TooLong`, a storage error.
-    pub fn answer_txn(&self, path: &TxnPath<'_>, header: &ResponseHeader) -> Result<RangeOutput, Error> {
-        self.respond_to_txn_within(path, header, &mut |_| true, &|_| false)
-    }
-
-    /// Returns the encoded response to a transaction that has only ranges. Pairs are loaded immediately only if
-    /// `may_load` allows it. `needs_leases` selects the `keys_only` ranges that must include leases.
-    pub(crate) fn respond_to_txn_within(
+    pub(crate) fn respond_to_txn(
         &self,
         path: &TxnPath<'_>,
         header: &ResponseHeader,

@@ -17,7 +17,6 @@ use super::transfer::Pins;
 use super::tree::Tree;
 use super::{Change, Error};
 use crate::base::ids::{FullRevision, Revision};
-use crate::base::prefix_quota::PrefixQuotas;
 use crate::storage::{Sizes, Store, StoredChange};
 use crate::wire::EncodedKeyValue;
 
@@ -205,9 +204,6 @@ enum NextChanges {
 #[derive(Clone)]
 pub struct Reader {
     pub(super) shared: Arc<SharedOwner>,
-    /// The per-prefix quotas, set only on the KV service's reader. They are kept here because library users construct
-    /// that service field by field, so it cannot gain a field.
-    pub(super) prefix_quotas: Option<Arc<PrefixQuotas>>,
 }
 
 impl Reader {

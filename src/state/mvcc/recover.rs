@@ -22,27 +22,12 @@ use crate::wire::PairView;
 /// overflowing.
 const MAX_REVISION: i64 = 1 << 62;
 
-/// A key that is attached to a lease.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Attachment {
-    pub key: Bytes,
-    pub lease: LeaseId,
-}
-
 /// The key space recovered from a store.
 pub struct RecoveredKeyspace {
     pub keyspace: Keyspace,
     /// Every live key that has a lease.
-    pub attachments: Vec<Attachment>,
-    /// Whether a compaction was scheduled but not finished.
-    pub compaction_is_open: bool,
-}
-
-/// The recovered key space with its leased keys grouped by lease, as the server needs them. Building a flat list of
-/// leased keys, as `RecoveredKeyspace` has, would delay startup when there are millions.
-pub(crate) struct RecoveredIndex {
-    pub keyspace: Keyspace,
     pub leased_keys: LeasedKeys,
+    /// Whether a compaction was scheduled but not finished.
     pub compaction_is_open: bool,
 }
 
@@ -100,16 +85,6 @@ impl Recovery {
     /// # Errors
     /// Storage errors, damaged pairs.
     pub fn finish(self, store: Arc<dyn Store>) -> Result<RecoveredKeyspace, Error> {
-        let RecoveredIndex { keyspace, leased_keys, compaction_is_open } = self.finish_index(store)?;
-        let attachments_of =
-            |lease| leased_keys.keys(lease).into_iter().map(move |key| Attachment { key, lease });
-        let mut attachments: Vec<_> = leased_keys.leases().flat_map(attachments_of).collect();
-        attachments.sort_by(|left, right| left.key.cmp(&right.key));
-        Ok(RecoveredKeyspace { keyspace, attachments, compaction_is_open })
-    }
-
-    /// Returns the key space with its leased keys grouped by lease, once all changes in the store have been added.
-    pub(crate) fn finish_index(self, store: Arc<dyn Store>) -> Result<RecoveredIndex, Error> {
         if let Some(error) = self.failed {
             return Err(error);
         }
@@ -156,7 +131,7 @@ impl Recovery {
             hashes: Vec::new(),
             operations: Operations::default(),
         };
-        Ok(RecoveredIndex {
+        Ok(RecoveredKeyspace {
             keyspace,
             leased_keys: self.leased_keys,
             compaction_is_open: scheduled > finished,

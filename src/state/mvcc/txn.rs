@@ -61,14 +61,6 @@ impl<'a> TxnPath<'a> {
     }
 }
 
-/// Returns the response to a range inside a transaction, with all of its pairs loaded.
-///
-/// # Errors
-/// `FutureRevision`, `Compacted`, a storage error.
-pub fn range_response(state: &impl Readable, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-    state.range(request).map(response_of)
-}
-
 /// Converts a result into the response to a range inside a transaction. As in etcd, its header has only the revision.
 pub(super) fn response_of(RangeResult { revision, count, more, pairs }: RangeResult) -> pb::RangeResponse {
     let header = Some(pb::ResponseHeader { revision: revision.0, ..pb::ResponseHeader::default() });

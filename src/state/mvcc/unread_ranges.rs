@@ -95,21 +95,17 @@ impl UnreadRanges {
         self.unread.is_empty()
     }
 
-    /// Reads the deferred ranges into `response` and encodes it. The transaction's changes must already be published.
-    ///
-    /// # Errors
-    /// `TooLong`, a storage error.
-    pub fn answer(&self, response: TxnResponse) -> Result<RangeOutput, Error> {
-        self.respond_within(response, &mut |_| true)
-    }
-
     pub(crate) fn cost(&self) -> ReadCost {
         let mut cost = ReadCost::default();
         self.unread.iter().for_each(|(_, snapshot, request)| cost.add_range(snapshot, request));
         cost.with_leases(self.includes_leases)
     }
 
-    pub(crate) fn respond_within(
+    /// Reads the deferred ranges into `response` and encodes it. The transaction's changes must already be published.
+    ///
+    /// # Errors
+    /// `TooLong`, a storage error.
+    pub(crate) fn respond(
         &self,
         mut response: TxnResponse,
         may_load: MayLoad<'_>,

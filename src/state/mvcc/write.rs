@@ -68,7 +68,7 @@ pub struct Publication {
 
 impl Keyspace {
     pub fn reader(&self) -> Reader {
-        Reader { shared: self.shared.clone(), prefix_quotas: None }
+        Reader { shared: self.shared.clone() }
     }
 
     pub fn write_buffer(&self) -> WriteBuffer {

@@ -129,7 +129,7 @@ impl IncomingSnapshot {
         assert_eq!(flushed, header.position, "the last batch was written");
         let received = recover(self.staged_store, self.indexing.finish(), header)?;
         if let Some(format) = self.format {
-            format.raise_for(received.state.tables.needed_release())?;
+            format.raise(received.state.tables.needed_release())?;
         }
         Ok(received)
     }
@@ -276,7 +276,7 @@ impl IndexThread {
 /// contain all changes.
 fn recover(staged_store: StagedStore, recovery: Recovery, header: Header) -> Result<ReceivedSnapshot, Error> {
     let store = &staged_store.store;
-    let recovered = recovery.finish_index(store.clone())?;
+    let recovered = recovery.finish(store.clone())?;
     let (state, compaction_is_open) = ReplicatedState::from_index(recovered, &**store)?;
     let keyspace = &state.keyspace;
     if (keyspace.revision(), keyspace.compacted()) != (header.revision, header.compacted) {

@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use super::super::blocks::{Emptying, FileUsage};
 use super::super::engine::BallastShare;
 use super::super::row_batch::RowBatch;
-use super::super::{Effort, Error, Removal, Store};
+use super::super::{Effort, Error, Removal};
 use super::commit::{StoreWriter, WriteState};
 use super::{DiskStore, slice_bytes};
-use crate::base::ids::FullRevision;
+use crate::base::ids::{FullRevision, Revision};
+use crate::storage::scan_chunk;
 
 /// The cleaner does not run unless there are more dead (unreferenced) bytes than this.
 const MIN_DEAD_BYTES: u64 = 512 << 10;
@@ -160,10 +161,11 @@ impl DiskStore {
 
     /// Verifies the next values that have not been read since startup, about as many bytes as a cleaner step would
     /// copy. The cleaner frees nothing until all values are verified.
-    pub(super) fn verify_for_cleaner(&self, writer: &mut StoreWriter) -> Result<(), Error> {
+    fn verify_for_cleaner(&self, writer: &mut StoreWriter) -> Result<(), Error> {
         for _ in 0..slice_bytes() >> 20 {
             let Some(from) = writer.cleaner.unverified else { break };
-            writer.cleaner.unverified = self.verify(from)?;
+            writer.cleaner.unverified =
+                scan_chunk(self, from..FullRevision::start_of(Revision(i64::MAX)), &mut |_| {})?;
         }
         Ok(())
     }

@@ -36,26 +36,14 @@ impl DiskStore {
 
     /// Opens the store that matches the WAL, and calls `visit` for each of its changes in revision order. If the WAL
     /// starts after a received snapshot, `begins_after` is that snapshot's last entry. If the previous process exited
-    /// before the snapshot replaced the live store, this function completes the replacement. A staged store that the
-    /// WAL does not need is removed.
+    /// before the snapshot replaced the live store, this function completes the replacement.
+    ///
+    /// The caller may still reject the store, so the live store's files stay unchanged until the first write or
+    /// `check_space`. These also remove a staged store that the WAL does not need, so one of them must happen before a
+    /// new staged store is created.
     ///
     /// # Errors
     /// `Damaged`, including when a snapshot that the WAL needs is missing. `Locked`, `Full`, and I/O errors.
-    pub fn open_after(
-        directory: &Path,
-        options: &DiskStoreOptions,
-        begins_after: Option<LogPosition>,
-        visit: &mut VisitChange<'_>,
-    ) -> Result<Self, Error> {
-        let live = Engine::open(directory, options.engine_cache_bytes)?;
-        let store = Self::live_or_staged(directory, live, options, begins_after, visit)?;
-        store.remove_stale_snapshot(&mut store.writer.lock())?;
-        Ok(store)
-    }
-
-    /// Opens the store as `open_after` does, for a caller that may still reject it. The live store's files stay
-    /// unchanged until the first write or `check_space`. One of those two must happen before a new staged store is
-    /// created.
     pub(crate) fn open_unchanged(
         directory: &Path,
         options: &DiskStoreOptions,

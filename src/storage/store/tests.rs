@@ -16,6 +16,7 @@ use rand::{RngExt, SeedableRng};
 use rustix::fs::{FlockOperation, flock};
 
 use super::*;
+use crate::base::ids::Revision;
 use crate::base::ids::{LogIndex, Term};
 use crate::storage::blocks::tests::{self as blocks, change};
 use crate::storage::engine::tests::{close, is_opening};
@@ -135,7 +136,9 @@ fn random_operations_match_the_memory_store() {
                         let mut from = Some(FullRevision::default());
                         while let Some(start) = from {
                             from = store
-                                .retain(start, through, 20, &mut |change| change.at.main.0 % divisor == 0)
+                                .remove(&Removal::of_all(start, through, 20), &mut |change| {
+                                    change.at.main.0 % divisor == 0
+                                })
                                 .expect("retained");
                         }
                     }
@@ -147,7 +150,10 @@ fn random_operations_match_the_memory_store() {
                 }
                 3 => while sled.defragment(1 << 20).expect("defragmented") {},
                 4 => assert!(sled.defragment(1 << 20).is_ok()),
-                5 | 6 => while sled.free_deferred_space() {},
+                5 | 6 => {
+                    sled.note_verified(None);
+                    while sled.clean().expect("cleaned") {}
+                }
                 _ => {}
             }
             let at = FullRevision::new(random.random_range(0..=main), random.random_range(0..3));
@@ -194,7 +200,7 @@ fn reads_succeed_while_blocks_are_replaced() {
         let mut from = Some(FullRevision::default());
         while let Some(start) = from {
             let keep = &mut |change: &StoredChange| change.at.main.0 % divisor == 0;
-            from = store.retain(start, Revision(400), 20, keep).expect("retained");
+            from = store.remove(&Removal::of_all(start, Revision(400), 20), keep).expect("retained");
         }
         while store.defragment(1 << 20).expect("defragmented") {}
     }
@@ -301,7 +307,7 @@ fn a_scan_finds_all_changes_of_repacked_blocks() {
             let keep = &mut |change: &StoredChange| change.at.main.0 % 10 == 0;
             let mut from = Some(FullRevision::new(end - CHANGES, 0));
             while let Some(next) = from {
-                from = store.retain(next, Revision(end), 1000, keep).expect("retained");
+                from = store.remove(&Removal::of_all(next, Revision(end), 1000), keep).expect("retained");
             }
         }
         written.store(u64::MAX, Ordering::Release);
@@ -326,7 +332,9 @@ fn a_compaction_empties_sparse_files() {
     assert!(files() >= 4);
     let mut from = Some(FullRevision::default());
     while let Some(next) = from {
-        from = store.retain(next, Revision(4100), 200, &mut |change| is_old(change.at.main.0)).expect("done");
+        from = store
+            .remove(&Removal::of_all(next, Revision(4100), 200), &mut |change| is_old(change.at.main.0))
+            .expect("done");
     }
     assert!(files() <= 2, "{}", files());
     assert_no_unreferenced_data(&store);
@@ -402,7 +410,9 @@ fn the_file_of_sled_stays_in_its_allocated_space() {
                 let mut from = Some(FullRevision::default());
                 while let Some(next) = from {
                     from = store
-                        .retain(next, Revision(compacted), 1000, &mut |change| change.at.main.0 % kept == 0)
+                        .remove(&Removal::of_all(next, Revision(compacted), 1000), &mut |change| {
+                            change.at.main.0 % kept == 0
+                        })
                         .expect("compacted");
                 }
             }

@@ -114,11 +114,7 @@ impl Wal {
     ///
     /// # Errors
     /// I/O errors.
-    pub(crate) fn cut_retaining(
-        &mut self,
-        through: LogIndex,
-        retention: Option<Retention>,
-    ) -> Result<(), Error> {
+    pub(crate) fn cut(&mut self, through: LogIndex, retention: Option<Retention>) -> Result<(), Error> {
         self.ensure_writable()?;
         while self.segments.len() > 1 && self.segments[0].last_index <= through.0 {
             let cut = self.cut_oldest(retention);

@@ -9,6 +9,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
+use crate::base::ids::LogIndex;
 use crate::storage::disk::{Fault, MemoryDisk, RealDisk};
 
 const SMALL: WalOptions = WalOptions { segment_bytes: 2048 };
@@ -85,7 +86,7 @@ fn run_random_ops(
             5..=8 => wal.flush().inspect(|()| flushed = states.len()),
             _ if flushed == states.len() && last > 2 => {
                 cut = last - 2;
-                wal.cut(LogIndex(cut))
+                wal.cut(LogIndex(cut), None)
             }
             _ => Ok(()),
         };
@@ -336,7 +337,7 @@ fn real_files_are_reused_and_read_back() {
         wal.append(Some(HardState { term: 2, vote: 3, commit: index - 1 }), &[entry(index, 2, 100)])
             .expect("appended");
         wal.flush().expect("flushed");
-        wal.cut(LogIndex(index - 1)).expect("cut");
+        wal.cut(LogIndex(index - 1), None).expect("cut");
     }
     wal.close().expect("closed");
     assert!(disk.list().expect("names").len() <= 2 + MAX_SPARES);

@@ -47,6 +47,6 @@ fn entry(identifier: &str, origin: Origin, line: &str) -> String {
         Level::INFO => 6,
         _ => 7,
     };
-    let module = origin.target();
+    let module = origin.module;
     format!("PRIORITY={priority}\nPACKAGE={module}\nSYSLOG_IDENTIFIER={identifier}\nMESSAGE={line}")
 }

@@ -1,7 +1,6 @@
 //! Formats a log line, either as a JSON object with etcd's field names or as text for a console. Values are escaped, so
 //! none can split the line.
 
-use std::borrow::Cow;
 use std::fmt::{self, Write};
 use std::io;
 
@@ -14,26 +13,6 @@ use super::queue::LossReport;
 
 /// The initial capacity of a line's buffer, which holds most lines without reallocating.
 const USUAL_BYTES: usize = 512;
-/// Maps module paths to the paths that they had in earlier releases. Log lines show the released path, because users
-/// filter on it.
-const RELEASED_TARGETS: [(&str, &str); 16] = [
-    ("decklog::api::front::not_serving", "decklog::api::front::absence"),
-    ("decklog::backup::full_backup", "decklog::archive::base"),
-    ("decklog::backup", "decklog::archive"),
-    ("decklog::cluster::background::stalled_loop", "decklog::cluster::background::hanging_loop"),
-    ("decklog::cluster::backup_writer::maintenance", "decklog::cluster::uploader::upkeep"),
-    ("decklog::cluster::backup_writer::state_file", "decklog::cluster::uploader::note"),
-    ("decklog::cluster::backup_writer::timeline_match", "decklog::cluster::uploader::kinship"),
-    ("decklog::cluster::backup_writer", "decklog::cluster::uploader"),
-    ("decklog::cluster::start::poll", "decklog::cluster::start::survey"),
-    ("decklog::net::client::connect", "decklog::net::client"),
-    ("decklog::server::repair_store", "decklog::server::restore_store"),
-    ("decklog::server::startup::monitor", "decklog::server::startup::watch"),
-    ("decklog::server::startup::state_file", "decklog::server::startup::notes_file"),
-    ("decklog::storage::datadir::unopened", "decklog::storage::datadir::vacancy"),
-    ("decklog::storage::engine::row_checksum", "decklog::storage::engine::row_sum"),
-    ("decklog::tools::listener", "decklog::tools::proxy"),
-];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LineFormat {
@@ -47,16 +26,6 @@ pub struct Origin {
     pub level: Level,
     pub module: &'static str,
     pub line: u32,
-}
-
-impl Origin {
-    /// Returns the module path that log lines show. A renamed module keeps the path that it had in earlier releases.
-    pub(super) fn target(self) -> Cow<'static, str> {
-        let released = RELEASED_TARGETS
-            .iter()
-            .find_map(|(current, released)| Some([released, self.module.strip_prefix(current)?].concat()));
-        released.map_or(Cow::Borrowed(self.module), Cow::Owned)
-    }
 }
 
 impl LineFormat {
@@ -99,7 +68,7 @@ struct Line {
 
 impl Line {
     fn begin(format: LineFormat, origin: Origin) -> Self {
-        let (level, module, line) = (origin.level, origin.target(), origin.line);
+        let Origin { level, module, line } = origin;
         let mut text = String::with_capacity(USUAL_BYTES);
         let time = |text: &mut String| SystemTime.format_time(&mut Writer::new(text)).unwrap_or_default();
         match format {
@@ -203,23 +172,4 @@ impl Write for Escape<'_> {
 /// Appends a formatted value. An error can only come from the value's own formatting, and leaves the value truncated.
 fn put(text: &mut impl Write, value: fmt::Arguments<'_>) {
     text.write_fmt(value).unwrap_or_default();
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lines_show_the_released_names_of_modules() {
-        for (module, shown) in [
-            ("decklog::backup::prune", "decklog::archive::prune"),
-            ("decklog::backup::full_backup", "decklog::archive::base"),
-            ("decklog::cluster::backup_writer", "decklog::cluster::uploader"),
-            ("decklog::cluster::backup_writer::state_file", "decklog::cluster::uploader::note"),
-            ("decklog::server::auto::backup", "decklog::server::auto::backup"),
-        ] {
-            let line = Line::begin(LineFormat::Json, Origin { level: Level::INFO, module, line: 7 }).end();
-            assert!(line.contains(&format!(r#""caller":"{shown}:7""#)), "{line}");
-        }
-    }
 }

@@ -22,7 +22,6 @@ const CODES: usize = 17;
 
 /// The counters of one RPC.
 pub struct Rpc {
-    pub service: &'static str,
     pub kind: RpcKind,
     pub started: IntCounter,
     pub received: IntCounter,
@@ -124,7 +123,6 @@ impl Vectors {
     fn rpc(&self, service: &'static str, method: &'static str, kind: RpcKind) -> Rpc {
         let labels = [type_name(kind), service, method];
         Rpc {
-            service,
             kind,
             started: self.started.with_label_values(&labels),
             received: self.received.with_label_values(&labels),

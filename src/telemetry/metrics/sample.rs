@@ -67,7 +67,7 @@ impl GaugeSources {
             metrics.alarms.with_label_values(&[owner.as_str(), alarm.alarm().as_str_name()]).set(1);
         }
         catch_up(&metrics.dropped_log_lines, logging::dropped_lines());
-        metrics.internal().audit_log_failing.set(i64::from(audit::is_failing()));
+        metrics.audit_log_failing.set(i64::from(audit::is_failing()));
         process::sample(metrics);
     }
 
@@ -86,14 +86,14 @@ impl GaugeSources {
         catch_up(&metrics.heartbeat_send_failures, progress.failed_heartbeats());
         metrics.log_write_bytes.set(signed(progress.log_bytes()));
         metrics.disk_full.set(i64::from(progress.is_out_of_space()));
-        metrics.internal().log_kept_bytes.set(signed(progress.kept_log_bytes()));
-        metrics.internal().refuses_clients.set(i64::from(progress.health.is_unhealthy()));
+        metrics.log_kept_bytes.set(signed(progress.kept_log_bytes()));
+        metrics.refuses_clients.set(i64::from(progress.health.is_unhealthy()));
         let current_fault = progress.disk_fault();
         for fault in DiskFault::ALL {
-            let gauge = metrics.internal().unfit_to_lead.with_label_values(&fault.labels());
+            let gauge = metrics.unfit_to_lead.with_label_values(&fault.labels());
             gauge.set(i64::from(current_fault == Some(fault)));
         }
-        let peer_lag = &metrics.internal().peer_lag;
+        let peer_lag = &metrics.peer_lag;
         peer_lag.reset();
         for (peer, entries) in progress.lags() {
             peer_lag.with_label_values(&[format!("{:x}", peer.0)]).set(signed(entries));
@@ -123,11 +123,10 @@ impl GaugeSources {
 
 impl Metrics {
     pub(crate) fn sample_standby(&self, progress: &Progress) {
-        let metrics = self.internal();
         let lag = progress.is_standby().then(|| progress.standby.lag(progress.now()));
-        metrics.standby.set(i64::from(lag.is_some()));
-        metrics.standby_lag.set(lag.unwrap_or_default().as_secs_f64());
-        metrics.standby_diverged.set(i64::from(progress.standby.has_diverged()));
+        self.standby.set(i64::from(lag.is_some()));
+        self.standby_lag.set(lag.unwrap_or_default().as_secs_f64());
+        self.standby_diverged.set(i64::from(progress.standby.has_diverged()));
     }
 }
 

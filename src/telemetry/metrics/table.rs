@@ -44,14 +44,12 @@ macro_rules! make {
 }
 
 macro_rules! table {
-    ($(#[$doc:meta])* $visibility:vis struct $table:ident;
-     $($field:ident: $type:ident = $name:literal, $help:literal, [$($label:literal),*], $buckets:tt;)*) => {
-        $(#[$doc])*
-        $visibility struct $table {
+    ($($field:ident: $type:ident = $name:literal, $help:literal, [$($label:literal),*], $buckets:tt;)*) => {
+        pub struct MetricTable {
             $(#[doc = $help] pub $field: $type,)*
         }
 
-        impl $table {
+        impl MetricTable {
             #[cfg(test)]
             const ROWS: &[tests::MetricRow] = &[$(($name, stringify!($type), &[$($label),*], $help)),*];
 
@@ -77,36 +75,39 @@ fn buckets(name: &str, help: &str, (start, factor, count): (f64, f64, usize)) ->
 }
 
 table! {
-    /// The metrics that are not part of the library's public API. Add new metrics here.
-    pub(crate) struct InternalMetrics;
     audit_log_failing: Gauge = "decklog_audit_log_failing", "1 while the audit log cannot be written", [], ();
-    backup_enabled: Gauge = "decklog_backup_enabled", "1 if continuous backup is enabled on this member", [], ();
-    backup_last_save: Gauge = "decklog_backup_last_save_timestamp_seconds", "Timestamp of the latest restore point this member wrote", [], ();
-    backup_path_has_shell_syntax: Gauge = "decklog_backup_path_has_shell_syntax", "1 if --backup-to includes shell syntax, such as quotes", [], ();
-    max_learners: Gauge = "decklog_max_learners", "The value of --max-learners", [], ();
-    unsafe_no_fsync: Gauge = "decklog_unsafe_no_fsync", "1 with --unsafe-no-fsync", [], ();
-    peer_lag: GaugeVec = "decklog_peer_lag_entries", "Committed entries a peer lags by; reported only by the leader, once the peer has responded to it", ["To"], ();
-    prefix_keys: GaugeVec = "decklog_prefix_keys", "Keys per prefix", ["prefix"], ();
-    prefix_bytes: GaugeVec = "decklog_prefix_bytes", "Stored bytes per prefix, live or history", ["prefix", "kind"], ();
-    prefix_calls: GaugeVec = "decklog_prefix_recent_calls", "Reads and writes per prefix in the last minute", ["prefix", "kind"], ();
-    prefix_quota_refusals: Counter = "decklog_prefix_quota_refusals_total", "Writes rejected by a prefix quota", [], ();
-    split_brain: Gauge = "decklog_split_brain", "1 during a split brain: another cluster responds in place of this one, or has stopped this member", [], ();
-    standby: Gauge = "decklog_standby", "1 while this member is a standby", [], ();
-    standby_lag: FloatGauge = "decklog_standby_lag_seconds", "Duration of this standby's current or most recent catch-up with the leader", [], ();
-    standby_diverged: Gauge = "decklog_standby_diverged", "1 if this standby's data differs from the voters'", [], ();
     avoid_leading: Gauge = "decklog_avoid_leading", "1 with --avoid-leading", [], ();
-    refuses_clients: Gauge = "decklog_refuses_clients", "1 while the member is unhealthy and appears down to clients", [], ();
-    unfit_to_lead: GaugeVec = "decklog_unfit_to_lead", "1 while the member avoids leadership because of this disk fault", ["disk", "cause"], ();
-    log_kept_bytes: Gauge = "decklog_log_kept_bytes", "WAL bytes retained only for lagging members", [], ();
-}
-
-table! {
-    /// The metrics that are public fields of the library's API.
-    pub struct MetricTable;
+    backup_enabled: Gauge = "decklog_backup_enabled", "1 if continuous backup is enabled on this member", [], ();
     backup_failures: Counter = "decklog_backup_failures_total", "Failed attempts to read or write the backup", [], ();
     backup_gaps: Counter = "decklog_backup_gaps_total", "Backup gaps caused or detected by this member", [], ();
+    backup_last_save: Gauge = "decklog_backup_last_save_timestamp_seconds", "Timestamp of the latest restore point this member wrote", [], ();
+    backup_path_has_shell_syntax: Gauge = "decklog_backup_path_has_shell_syntax", "1 if --backup-to includes shell syntax, such as quotes", [], ();
     backup_unsaved_seconds: Gauge = "decklog_backup_unsaved_seconds", "Age of the oldest write not yet restorable from the backup", [], ();
+    build_info: GaugeVec = "decklog_build_info", "Always 1; the label is the Decklog version", ["version"], ();
+    certificate_end: GaugeVec = "decklog_certificate_not_after_timestamp_seconds", "Earliest expiry in each of this server's certificate chains, as a Unix timestamp", ["certificate"], ();
+    corruption_checks: CounterVec = "decklog_corruption_checks_total", "Corruption checks across members, by result: equal, incomplete or different", ["check", "result"], ();
     disk_full: Gauge = "decklog_disk_full", "1 while writes are rejected because a disk is full", [], ();
+    log_kept_bytes: Gauge = "decklog_log_kept_bytes", "WAL bytes retained only for lagging members", [], ();
+    dropped_log_lines: Counter = "decklog_log_lines_dropped_total", "Log lines dropped because an output was too slow or failed", [], ();
+    max_learners: Gauge = "decklog_max_learners", "The value of --max-learners", [], ();
+    memory_closed_connections: CounterVec = "decklog_memory_closed_connections_total", "Stalled connections closed while other clients waited for memory", ["pool"], ();
+    memory_limit: Gauge = "decklog_memory_limit_bytes", "This member's memory limit", [], ();
+    memory_capacity: GaugeVec = "decklog_memory_pool_capacity_bytes", "Size of each client memory pool", ["pool"], ();
+    memory_used: GaugeVec = "decklog_memory_pool_used_bytes", "Memory held by clients in each pool", ["pool"], ();
+    memory_refusals: CounterVec = "decklog_memory_refusals_total", "Requests and watchers rejected for lack of memory", ["pool"], ();
+    memory_wait_seconds: HistogramVec = "decklog_memory_wait_seconds", "Time requests waited for memory, excluding those that did not wait", ["pool"], (0.001, 4.0, 8);
+    peer_lag: GaugeVec = "decklog_peer_lag_entries", "Committed entries a peer lags by; reported only by the leader, once the peer has responded to it", ["To"], ();
+    prefix_bytes: GaugeVec = "decklog_prefix_bytes", "Stored bytes per prefix, live or history", ["prefix", "kind"], ();
+    prefix_keys: GaugeVec = "decklog_prefix_keys", "Keys per prefix", ["prefix"], ();
+    prefix_quota_refusals: Counter = "decklog_prefix_quota_refusals_total", "Writes rejected by a prefix quota", [], ();
+    prefix_calls: GaugeVec = "decklog_prefix_recent_calls", "Reads and writes per prefix in the last minute", ["prefix", "kind"], ();
+    refuses_clients: Gauge = "decklog_refuses_clients", "1 while the member is unhealthy and appears down to clients", [], ();
+    split_brain: Gauge = "decklog_split_brain", "1 during a split brain: another cluster responds in place of this one, or has stopped this member", [], ();
+    standby: Gauge = "decklog_standby", "1 while this member is a standby", [], ();
+    standby_diverged: Gauge = "decklog_standby_diverged", "1 if this standby's data differs from the voters'", [], ();
+    standby_lag: FloatGauge = "decklog_standby_lag_seconds", "Duration of this standby's current or most recent catch-up with the leader", [], ();
+    unfit_to_lead: GaugeVec = "decklog_unfit_to_lead", "1 while the member avoids leadership because of this disk fault", ["disk", "cause"], ();
+    unsafe_no_fsync: Gauge = "decklog_unsafe_no_fsync", "1 with --unsafe-no-fsync", [], ();
     process_cpu_seconds: FloatCounter = "process_cpu_seconds_total", "CPU time used, in seconds", [], ();
     process_memory: Gauge = "process_resident_memory_bytes", "Resident memory", [], ();
     process_virtual_memory: Gauge = "process_virtual_memory_bytes", "Virtual memory size", [], ();
@@ -114,16 +115,6 @@ table! {
     process_start: FloatGauge = "process_start_time_seconds", "Process start time as a Unix timestamp", [], ();
     process_open_files: Gauge = "process_open_fds", "Open file descriptors", [], ();
     process_max_files: Gauge = "process_max_fds", "File descriptor limit", [], ();
-    corruption_checks: CounterVec = "decklog_corruption_checks_total", "Corruption checks across members, by result: equal, incomplete or different", ["check", "result"], ();
-    memory_limit: Gauge = "decklog_memory_limit_bytes", "This member's memory limit", [], ();
-    memory_capacity: GaugeVec = "decklog_memory_pool_capacity_bytes", "Size of each client memory pool", ["pool"], ();
-    memory_used: GaugeVec = "decklog_memory_pool_used_bytes", "Memory held by clients in each pool", ["pool"], ();
-    memory_wait_seconds: HistogramVec = "decklog_memory_wait_seconds", "Time requests waited for memory, excluding those that did not wait", ["pool"], (0.001, 4.0, 8);
-    memory_refusals: CounterVec = "decklog_memory_refusals_total", "Requests and watchers rejected for lack of memory", ["pool"], ();
-    memory_closed_connections: CounterVec = "decklog_memory_closed_connections_total", "Stalled connections closed while other clients waited for memory", ["pool"], ();
-    dropped_log_lines: Counter = "decklog_log_lines_dropped_total", "Log lines dropped because an output was too slow or failed", [], ();
-    certificate_end: GaugeVec = "decklog_certificate_not_after_timestamp_seconds", "Earliest expiry in each of this server's certificate chains, as a Unix timestamp", ["certificate"], ();
-    build_info: GaugeVec = "decklog_build_info", "Always 1; the label is the Decklog version", ["version"], ();
     cluster_version: GaugeVec = "etcd_cluster_version", "Cluster version", ["cluster_version"], ();
     auth_revision: Gauge = "etcd_debugging_auth_revision", "Revision of the auth store", [], ();
     lease_granted: Counter = "etcd_debugging_lease_granted_total", "Leases granted", [], ();

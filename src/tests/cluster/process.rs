@@ -264,7 +264,16 @@ fn leader(local_id: MemberId, consensus: &Handle, leases: &Leases, members: &Mem
 
 fn node_options(id: MemberId, applied: LogPosition, members: Membership, seed: u64) -> NodeOptions {
     let (election_ticks, applied) = (ELECTION_TICKS, applied.index);
-    NodeOptions { id, election_ticks, heartbeat_ticks: 1, pre_vote: true, applied, members, seed }
+    NodeOptions {
+        id,
+        election_ticks,
+        heartbeat_ticks: 1,
+        pre_vote: true,
+        avoids_leading: false,
+        applied,
+        members,
+        seed,
+    }
 }
 
 fn new_loop(log: RaftLog, options: &NodeOptions, outgoing: &Arc<Mutex<Outgoing>>) -> (Loop, LoopParts) {

@@ -105,8 +105,11 @@ impl HeldSnapshot {
             assert!(self.snapshot.estimate(request) >= result.pairs.len() as u64, "{request:?}");
         }
         let may_be_compacted = self.is_compacted(naive, request.revision);
-        let response =
-            self.snapshot.answer(request, &pb::ResponseHeader::default()).map(decoded).map(to_result);
+        let response = self
+            .snapshot
+            .respond(request, &pb::ResponseHeader::default(), &mut |_| true)
+            .map(decoded)
+            .map(to_result);
         compare(response, naive.range(self.pin, request), may_be_compacted, &|| {
             format!("{:?}, encoded response: {request:?}", self.pin)
         });
@@ -130,7 +133,10 @@ impl HeldSnapshot {
             Some(Response::ResponseRange(range)) => to_result(range),
             other => panic!("not a range: {other:?}"),
         };
-        let found = self.snapshot.answer_txn(&path, &pb::ResponseHeader::default()).map(decoded);
+        let found = self
+            .snapshot
+            .respond_to_txn(&path, &pb::ResponseHeader::default(), &mut |_| true, &|_| false)
+            .map(decoded);
         let found = found.map(|txn: pb::TxnResponse| txn.responses.into_iter().map(result).collect());
         compare(found, expected, may_be_compacted, &|| format!("{:?}: {txn:?}", self.pin));
     }

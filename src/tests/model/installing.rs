@@ -12,7 +12,7 @@ use prost::Message;
 use tempfile::TempDir;
 
 use crate::base::ids::{LogIndex, LogPosition, Revision, Term};
-use crate::pipeline::apply::Applier;
+use crate::pipeline::apply::{Applier, Unobserved};
 use crate::pipeline::consensus::Progress;
 use crate::pipeline::persist::{Mailbox, Persist, PersistOptions, PersistParts};
 use crate::server::persist_metrics;
@@ -54,7 +54,7 @@ fn member(store: Arc<dyn Store>, entries: u64, length: usize) -> Member {
         let put = PutRequest { key, value: vec![b'v'; length].into(), ..PutRequest::default() };
         let batch = Batch { proposer: 1, sequence: index, commands: vec![Kind::Put(put).into()] };
         applier
-            .apply(position(index), &batch.encode_to_vec().into(), &mut |_, _| {})
+            .apply(position(index), &batch.encode_to_vec().into(), &mut Unobserved)
             .expect("the entry is applied");
     }
     let published = applier.publish();
@@ -76,9 +76,9 @@ fn snapshot_chunks(entries: u64, length: usize) -> Vec<Bytes> {
 fn open_store(directory: &Path, begins_after: Option<LogPosition>) -> Result<DiskStore, StoreError> {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
-        match DiskStore::open_after(directory, &SMALL_CACHES, begins_after, &mut |_| ()) {
+        match DiskStore::open_unchanged(directory, &SMALL_CACHES, begins_after, &mut |_| ()) {
             Err(StoreError::Locked { .. }) if Instant::now() < deadline => std::thread::yield_now(),
-            opened => return opened,
+            opened => return opened.and_then(|store| store.check_space(0).map(|()| store)),
         }
     }
 }

@@ -273,7 +273,9 @@ async fn unread_ranges_of_a_transaction_survive_a_compaction() {
     member.persist(usize::MAX);
     member.compact(100);
     let (response, ranges) = *unread;
-    let Ok(RangeOutput::Complete(reply)) = ranges.answer(response) else { panic!("the pairs are not read") };
+    let Ok(RangeOutput::Complete(reply)) = ranges.respond(response, &mut |_| true) else {
+        panic!("the pairs are not read")
+    };
     let response: pb::TxnResponse = reply.into_message().await.expect("the response is valid");
     let first_bytes = |index: usize| -> Vec<u8> {
         let Some(Response::ResponseRange(range)) = &response.responses[index].response else {

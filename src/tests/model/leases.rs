@@ -12,7 +12,7 @@ use rand::{RngExt, SeedableRng};
 use crate::base::ids::LeaseId;
 use crate::state::command::Rejection;
 use crate::state::lease::Leases;
-use crate::state::mvcc::Attachment;
+use crate::state::mvcc::LeasedKeys;
 use crate::storage::{MemoryStore, Store, StoreBatch};
 use crate::tests::seeds::{scale, seeds};
 
@@ -370,11 +370,11 @@ impl Run {
         self.to_checkpoint.clear();
         let tables = self.leases.take_rows();
         self.store.write(&StoreBatch { tables, ..StoreBatch::default() }).expect("the batch is written");
-        let bound = |(id, lease): (&i64, &NaiveLease)| -> Vec<Attachment> {
-            lease.keys.iter().map(|key| Attachment { key: key.clone(), lease: LeaseId(*id) }).collect()
-        };
-        let attachments: Vec<_> = self.naive.iter().flat_map(bound).collect();
-        self.leases = Leases::recover(&self.store, &attachments).expect("the leases are recovered");
+        let mut keys = LeasedKeys::default();
+        for (id, lease) in &self.naive {
+            lease.keys.iter().for_each(|key| keys.attach(key, LeaseId(*id)));
+        }
+        self.leases = Leases::recover(&self.store, keys).expect("the leases are recovered");
         self.now += Duration::from_millis(self.random.random_range(0..3000));
         for lease in self.naive.values_mut() {
             lease.deadline = None;

@@ -49,7 +49,7 @@ const EVENTS: &[&str] = &[
     "store: flush",
 ];
 const RARE_EVENTS: &[&str] =
-    &["watcher compacted", "log: rename .wal", "log: remove .wal", "store: retain", "store: defragment"];
+    &["watcher compacted", "log: rename .wal", "log: remove .wal", "store: remove", "store: defragment"];
 
 #[test]
 fn a_member_that_crashes_keeps_its_promises() {

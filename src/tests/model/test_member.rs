@@ -11,7 +11,7 @@ use prost::Message;
 use tempfile::TempDir;
 
 use crate::base::ids::{FullRevision, LogIndex, LogPosition, Revision, Term};
-use crate::pipeline::apply::{Applier, Published};
+use crate::pipeline::apply::{Applier, Published, Unobserved};
 use crate::pipeline::consensus::Progress;
 use crate::pipeline::persist::{Persist, PersistParts};
 use crate::server::persist_metrics;
@@ -26,7 +26,7 @@ use crate::storage::{
     TableWrite,
 };
 use crate::tests::support::METRICS;
-use crate::wire::PairBuffer;
+use crate::wire::KeyValue;
 use crate::wire::etcdserverpb::{AlarmType, CompactionRequest};
 
 /// Where a test member keeps its store.
@@ -78,9 +78,9 @@ impl StoreLocation {
 const SMALL_CACHES: DiskStoreOptions = DiskStoreOptions { cache_bytes: 1 << 20, engine_cache_bytes: 1 << 20 };
 
 /// Returns the parts of a stored change that the index needs, which is everything but the value.
-fn summarize(change: OutlinedChange<'_>) -> (FullRevision, bool, PairBuffer, usize) {
-    let pair = PairBuffer::decode(change.pair).expect("a stored pair is valid");
-    let pair = PairBuffer { value: Vec::new(), ..pair };
+fn summarize(change: OutlinedChange<'_>) -> (FullRevision, bool, KeyValue, usize) {
+    let pair = KeyValue::decode(change.pair).expect("a stored pair is valid");
+    let pair = KeyValue { value: Bytes::new(), ..pair };
     (change.at, change.tombstone, pair, change.pair_bytes)
 }
 
@@ -91,11 +91,12 @@ fn open_disk_store(directory: &Path, begins_after: Option<LogPosition>) -> DiskS
     let (mut reported, mut scanned) = (Vec::new(), Vec::new());
     let store = loop {
         let mut report = |change: OutlinedChange<'_>| reported.push(summarize(change));
-        match DiskStore::open_after(directory, &SMALL_CACHES, begins_after, &mut report) {
+        match DiskStore::open_unchanged(directory, &SMALL_CACHES, begins_after, &mut report) {
             Err(Error::Locked { .. }) if Instant::now() < deadline => std::thread::yield_now(),
             opened => break opened.expect("the store opens"),
         }
     };
+    store.check_space(0).expect("the store is ready for writes");
     let end = FullRevision::start_of(Revision(i64::MAX));
     let scan = store.scan(FullRevision::default(), end, &mut |change| {
         scanned.push(summarize(change.into()));
@@ -183,7 +184,7 @@ impl TestMember {
         let entry: Bytes = Batch { proposer: 1, sequence: 1, commands }.encode_to_vec().into();
         self.log.push(entry.clone());
         let position = position(self.log.len());
-        self.running().applier.apply(position, &entry, &mut |_, _| {}).expect("the entry is applied")
+        self.running().applier.apply(position, &entry, &mut Unobserved).expect("the entry is applied")
     }
 
     pub fn publish(&mut self) -> Published {
@@ -300,7 +301,7 @@ impl TestMember {
             let entry = self.log[number].clone();
             self.running()
                 .applier
-                .apply(position(number + 1), &entry, &mut |_, _| {})
+                .apply(position(number + 1), &entry, &mut Unobserved)
                 .expect("the entry is applied");
             if number % 3 == 0 {
                 self.publish();

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt;
 
+use crate::base::reply_queue::Outbox;
 use crate::pipeline::apply::Published;
 use crate::pipeline::watch::{HubHandle, HubInput, HubLimits, HubOptions, HubThread, connect};
 use crate::tests::model::naive::NaiveModel;
@@ -145,7 +146,9 @@ impl Run {
             if self.ops.random.random() {
                 self.input.publish(published.revision, published.changes);
             } else {
-                self.input.deliver(published.revision, published.changes).expect("the hub runs");
+                self.input
+                    .deliver(&mut Outbox::default(), published.revision, published.changes)
+                    .expect("the hub runs");
             }
         }
     }

@@ -139,7 +139,7 @@ pub(super) fn run(flags: Flags) -> ExitCode {
 }
 
 async fn serve(flags: Flags) -> Result<(), Error> {
-    logging::begin(&LogConfig { level: "info".to_owned(), json: true, outputs: Vec::new() })?;
+    logging::begin(&LogConfig { level: "info".to_owned(), json: true, outputs: Vec::new() }, None)?;
     for variable in variables::unknown(&["ETCD", "DECKLOG_"]) {
         tracing::warn!("{}", variable.warning);
     }

@@ -71,7 +71,8 @@ impl OpenCommand {
         let (store, name) = self.restore(&config, &directory)?;
         let max_open_files = process::use_all_files().map_err(Error::Runtime)?;
         let work = async {
-            let mut running = server::start_with(config, max_open_files, Some(store)).await?;
+            let opened = server::Opened { store: Some(store), listener: None };
+            let mut running = server::start(config, max_open_files, opened).await?;
             let result = tokio::select! {
                 result = self.serve(&name, directory.endpoint()) => result,
                 failure = running.failed() => Err(failure.into()),
@@ -100,14 +101,14 @@ impl OpenCommand {
             format!("--initial-advertise-peer-urls={endpoint}-unused"),
             format!("--initial-cluster=copy={endpoint}-unused"),
         ];
-        let Invocation::Serve(mut config) = config::load(flags.map(OsString::from).into(), &[], &|_| false)?
+        let Invocation::Serve(mut config) =
+            config::load(flags.map(OsString::from).into(), &[], config::DataDirs::EMPTY)?
         else {
             unreachable!("none of these flags prints a text");
         };
         config.listen.peer.clear();
         config.limits.quota_bytes = None;
-        config.member.features.copy =
-            Some(if self.writable { CopyAccess::Writable } else { CopyAccess::ReadOnly });
+        config.copy = Some(if self.writable { CopyAccess::Writable } else { CopyAccess::ReadOnly });
         Ok(*config)
     }
 

@@ -384,7 +384,7 @@ impl RestoreCommand {
         summary: &BackupSummary,
     ) -> Result<PathBuf, Error> {
         let config = self.member_config_for(target)?;
-        server::restore_replacing(&config, &summary.timeline_ends(), |store, position, members| {
+        server::restore(&config, &summary.timeline_ends(), |store, position, members| {
             scratch::fill(state, store, position, members)
         })?;
         Ok(config.data_dir)

@@ -38,11 +38,13 @@ pub(super) fn with_state<T>(
 ) -> Result<T, Error> {
     let directory = temp_dir.path().join("data");
     let args = vec!["--data-dir".into(), directory.into()];
-    let Invocation::Serve(config) = config::load(args, &[], &|_| false).map_err(utl::Error::from)? else {
+    let Invocation::Serve(config) =
+        config::load(args, &[], config::DataDirs::EMPTY).map_err(utl::Error::from)?
+    else {
         unreachable!("this flag prints no text");
     };
     let mut result = None;
-    server::restore(&config, |store, position, members| {
+    server::restore(&config, &[], |store, position, members| {
         let received = fill(state, store, position, members)?;
         let (keyspace, rows) = (&received.state.keyspace, received.state.tables.rows());
         let pinned = keyspace.pinned_snapshot(Instant::now() + PIN_DURATION);

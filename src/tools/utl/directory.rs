@@ -81,7 +81,7 @@ fn defragment_store(root: &Path, wal_dir: Option<&Path>, timeout: Duration) -> R
 
 /// Removes the values that a partial or interrupted compaction has left in the store.
 fn sweep(index: Recovery, store: &Arc<dyn Store>) -> Result<(), mvcc::Error> {
-    let recovered = index.finish_index(store.clone())?;
+    let recovered = index.finish(store.clone())?;
     if recovered.compaction_is_open {
         let mut compaction = Compaction::begin(&recovered.keyspace.reader());
         while compaction.step(usize::MAX)? {}

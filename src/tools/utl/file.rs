@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::directory::is_decklog_dir;
 use super::output::{OutputField, UtlOutputFormat};
 use super::{Error, StatusOptions, only_file, wait_until_free};
-use crate::state::etcd_files::{self, SnapshotStatus, check_digest, hash_kv};
+use crate::state::etcd_files::{self, SnapshotStatus, checked_digest, hash_kv};
 use crate::tools::table;
 
 /// Verifies a snapshot, and returns its summary in the given output format.
@@ -15,7 +15,7 @@ pub(crate) fn status(options: &StatusOptions, format: &str) -> Result<String, Er
     let path = only_file(&options.files, "status")?;
     options.unused.warn_if_given();
     let format = UtlOutputFormat::from_name(format)?;
-    match check_digest(path) {
+    match checked_digest(path, &mut |_| {}).map(drop) {
         // As in etcdutl, accept a database copied from a data directory, which has no digest.
         Err(etcd_files::Error::NoDigest) | Ok(()) => {}
         Err(error) => return Err(error.into()),

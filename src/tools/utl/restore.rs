@@ -9,7 +9,7 @@ use super::{Error, only_file, warn};
 use crate::backup::{MAX_FILE_BUMP, REVISION_STEP};
 use crate::config::{self, Config, Invocation};
 use crate::server;
-use crate::state::etcd_files::{self, Restore, check_digest_with_progress};
+use crate::state::etcd_files::{self, Restore, checked_digest};
 use crate::storage::datadir::{self, DataDirPaths, PathUse, RestoreMark};
 use crate::tools::terminal::ByteProgress;
 
@@ -115,7 +115,7 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
     let config = options.member.config()?;
     // Verifying the snapshot reads the whole file. It runs inside `server::restore`, after the directory is marked as
     // being restored, so that an interrupted restore is detected later.
-    server::restore(&config, |store, position, members| {
+    server::restore(&config, &[], |store, position, members| {
         // Open and verify the file concurrently, so that it is read from disk only once. A digest mismatch is reported
         // first, because it explains any other error.
         let state = std::thread::scope(|threads| {
@@ -133,8 +133,7 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
             warn(&format!("keys refer to the missing lease {:016x}; they stay until you revoke it", lease.0));
         }
         let (mut progress, total) = (ByteProgress::new("writing the store"), state.pair_bytes());
-        let received =
-            state.fill_with_progress(store, (position, members), &mut |done| progress.set(done, total))?;
+        let received = state.fill(store, position, members, &mut |done| progress.set(done, total))?;
         Ok::<_, Error>(received)
     })?;
     if datadir::is_named_like_etcd(&binary_name()) {
@@ -160,7 +159,7 @@ fn open(file: &Path, bump: Option<u64>) -> Result<Restore, etcd_files::Error> {
 pub(crate) fn check_file(path: &Path) -> Result<(), etcd_files::Error> {
     let (mut progress, total) =
         (ByteProgress::new("checking the file"), path.metadata().map_or(0, |metadata| metadata.len()));
-    check_digest_with_progress(path, &mut |done| progress.set(done, total))
+    checked_digest(path, &mut |done| progress.set(done, total)).map(drop)
 }
 
 impl MemberArguments {
@@ -225,7 +224,7 @@ fn config_of(options: &MemberArguments, data_dir: &Path, wal_dir: Option<&Path>)
     ];
     let wal_dir = wal_dir.map(|path| ("--wal-dir", path.as_os_str()));
     let args = flags.into_iter().chain(wal_dir).flat_map(|(flag, value)| [flag.into(), value.to_owned()]);
-    match config::load(args.collect(), &[], &|_| false)? {
+    match config::load(args.collect(), &[], config::DataDirs::EMPTY)? {
         Invocation::Serve(config) => Ok(*config),
         Invocation::Print(_) => unreachable!("none of these flags prints a text"),
     }

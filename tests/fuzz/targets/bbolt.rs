@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use decklog::etcd_files::{Export, Restore, SnapshotStatus};
+use decklog::internal::state::{Export, Restore, SnapshotStatus};
 use tempfile::NamedTempFile;
 
 use super::{POSITION, SEPARATOR, commands, incoming_snapshot, members, parts, pass_on, put};
@@ -41,7 +41,7 @@ pub fn run(input: &[u8]) -> bool {
     }
     let status = SnapshotStatus::of(file.path());
     let restored = Restore::open(file.path(), None)
-        .and_then(|restore| restore.fill(incoming_snapshot(), POSITION, &members()));
+        .and_then(|restore| restore.fill(incoming_snapshot(), POSITION, &members(), &mut |_| {}));
     restored.map(pass_on).is_ok() && status.is_ok()
 }
 

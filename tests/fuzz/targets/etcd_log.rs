@@ -4,7 +4,7 @@
 use std::fs;
 
 use bytes::{Buf, Bytes};
-use decklog::etcd_files::fuzzing;
+use decklog::internal::fuzzing::etcd_files as fuzzing;
 use prost::Message;
 
 use super::{POSITION, SEPARATOR, members, parts, without_padding};

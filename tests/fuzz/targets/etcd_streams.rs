@@ -1,6 +1,6 @@
 //! The streams of raft's messages from a member that runs etcd, down to the commands in their entries.
 
-pub use decklog::peers::fuzzing::etcd_streams as run;
+pub use decklog::internal::fuzzing::peers::etcd_streams as run;
 
 /// An append in term 1, with a put of `k`. It comes alone, and then followed by a continuation.
 pub fn seeds() -> Vec<Vec<u8>> {

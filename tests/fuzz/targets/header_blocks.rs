@@ -2,7 +2,7 @@
 
 use std::io;
 
-use decklog::front::detect_protocol;
+use decklog::internal::api::detect_protocol;
 use futures_util::FutureExt;
 use tokio::io::AsyncReadExt;
 

@@ -2,9 +2,9 @@
 
 use std::sync::LazyLock;
 
-use decklog::front::encode_json;
-use decklog::wire::DESCRIPTORS;
-use decklog::wire::etcdserverpb::TxnRequest;
+use decklog::internal::api::encode_json;
+use decklog::internal::wire::DESCRIPTORS;
+use decklog::internal::wire::etcdserverpb::TxnRequest;
 use prost::Message;
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 

@@ -6,9 +6,8 @@ use std::time::Duration;
 use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
-use decklog::auth::Identity;
-use decklog::auth::jwt::Jwt;
-use decklog::config::{JwtConfig, NamedFile, SIGNING_METHODS, Setting};
+use decklog::internal::config::{JwtConfig, NamedFile, SIGNING_METHODS, Setting};
+use decklog::internal::state::{Identity, Jwt};
 
 use super::{SEPARATOR, parts};
 

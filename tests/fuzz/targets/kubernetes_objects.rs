@@ -1,7 +1,7 @@
 //! Values that a Kubernetes API server has stored. An accepted object is also printed and turned into manifests.
 
-use decklog::kubernetes::{EncryptionKeys, Object, to_yaml};
-use decklog::wire::KeyValue;
+use decklog::internal::kubernetes::{EncryptionKeys, Object, to_yaml};
+use decklog::internal::wire::KeyValue;
 
 use super::objects::{entry, field, manager, stored};
 

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Buf;
-use decklog::command;
-use decklog::ids::{ClusterId, MemberId};
-use decklog::storage::checksum;
-use decklog::storage::disk::{Disk, MemoryDisk};
-use decklog::storage::wal::{self, HardState, Owner, Wal, WalEntry, WalOptions};
+use decklog::internal::command;
+use decklog::internal::ids::{ClusterId, MemberId};
+use decklog::internal::storage::{Disk, MemoryDisk, checksum_of};
+use decklog::internal::wal::{self, HardState, Owner, Wal, WalEntry, WalOptions};
 
 use super::{POSITION, SEPARATOR, commands, entry, parts};
 
@@ -56,7 +55,7 @@ fn repair(id: u64, segment: &mut [u8]) {
     while let Some((header, rest)) = segment.get_mut(offset..).and_then(<[u8]>::split_first_chunk_mut) {
         let header: &mut [u8; HEADER_BYTES] = header;
         let place = [id ^ salt, offset as u64].map(u64::to_le_bytes).concat();
-        let sum = |bytes: &[u8]| checksum::of(&[&place, bytes]).to_le_bytes();
+        let sum = |bytes: &[u8]| checksum_of(&[&place, bytes]).to_le_bytes();
         // Marks have no payload, and a length that no segment reaches.
         let payload = rest.get(..(&header[..]).get_u32_le() as usize).unwrap_or_default();
         if header[4..8] != [0; 4] {

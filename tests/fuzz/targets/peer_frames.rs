@@ -3,10 +3,10 @@
 use std::io;
 use std::sync::LazyLock;
 
-use decklog::consensus::{Message, MessageType, from_wire, to_wire};
-use decklog::net::{Socket, Stream};
-use decklog::peers::fuzzing;
-use decklog::wire::peer as pb;
+use decklog::internal::consensus::{Message, MessageType, from_wire, to_wire};
+use decklog::internal::fuzzing::peers as fuzzing;
+use decklog::internal::net::{Socket, Stream};
+use decklog::internal::wire::peer as pb;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::runtime::{Builder, Runtime};

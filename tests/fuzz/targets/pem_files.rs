@@ -1,7 +1,7 @@
 //! A file with a certificate and its key.
 
-use decklog::config::{NamedFile, Setting};
-use decklog::net::tls::fuzzing::{certificates, key};
+use decklog::internal::config::{NamedFile, Setting};
+use decklog::internal::fuzzing::tls::{certificates, key};
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("the certificate is made");

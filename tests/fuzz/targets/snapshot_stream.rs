@@ -1,7 +1,7 @@
 //! The snapshot that a member receives from another. Each part of the input is the payload of a piece.
 
 use bytes::Bytes;
-use decklog::storage::checksum;
+use decklog::internal::storage::checksum_of;
 
 use super::{SEPARATOR, commands, parts, pass_on, receive, state_after};
 
@@ -19,7 +19,7 @@ pub fn run(input: &[u8]) -> bool {
     let mut records = parts.concat();
     if let Some((earlier, trailer)) = records.split_last_chunk_mut::<TRAILER_BYTES>() {
         let sum =
-            [&(earlier.len() as u64).to_le_bytes()[..], &checksum::of(&[earlier]).to_le_bytes()].concat();
+            [&(earlier.len() as u64).to_le_bytes()[..], &checksum_of(&[earlier]).to_le_bytes()].concat();
         trailer[TRAILER_BYTES - sum.len()..].copy_from_slice(&sum);
     }
     let mut records = Bytes::from(records);
@@ -29,6 +29,6 @@ pub fn run(input: &[u8]) -> bool {
 
 fn piece(number: u64, payload: &[u8]) -> Bytes {
     let (number, length) = (number.to_le_bytes(), (payload.len() as u32).to_le_bytes());
-    let sum = checksum::of(&[&number, &length, payload]).to_le_bytes();
+    let sum = checksum_of(&[&number, &length, payload]).to_le_bytes();
     [&number[..], &length, &sum, payload].concat().into()
 }

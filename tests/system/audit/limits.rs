@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
 use serde_json::{Value, json};
 
 use super::users::{log_in, start, with_token};

@@ -4,9 +4,8 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use bytes::Bytes;
-use decklog::wire::EncodedKeyValue;
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::watch_request::RequestUnion;
+use decklog::internal::wire::etcdserverpb::watch_request::RequestUnion;
+use decklog::internal::wire::{EncodedKeyValue, etcdserverpb as pb};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::watch_request::RequestUnion;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::watch_request::RequestUnion;
 use tonic::Code;
 
 use super::raw_client::{Call, KEEP_ALIVE, RANGE, RawResponse, WATCH, plain};

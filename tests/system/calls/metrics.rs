@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
-use decklog::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb as pb;
 
 use super::raw_client::{Call, KEEP_ALIVE, PUT, RANGE, plain};
 use crate::support::http_client;

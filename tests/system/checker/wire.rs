@@ -3,12 +3,11 @@
 //! # Panics
 //! A history cannot hold bytes that are not UTF-8, nor ranges with a sort order or a filter.
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::compare::TargetUnion;
-use decklog::wire::etcdserverpb::request_op::Request as Op;
-use decklog::wire::etcdserverpb::response_op::Response as OpResponse;
-use decklog::wire::etcdserverpb::watch_create_request::FilterType;
-use decklog::wire::{EncodedEvent, EncodedKeyValue, EventType};
+use decklog::internal::wire::etcdserverpb::compare::TargetUnion;
+use decklog::internal::wire::etcdserverpb::request_op::Request as Op;
+use decklog::internal::wire::etcdserverpb::response_op::Response as OpResponse;
+use decklog::internal::wire::etcdserverpb::watch_create_request::FilterType;
+use decklog::internal::wire::{EncodedEvent, EncodedKeyValue, EventType, etcdserverpb as pb};
 
 use super::history::{
     Compare, Event, Keys, Pair, RangeRequest, Relation, Request, Response, Target, WatchContent,

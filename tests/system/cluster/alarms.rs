@@ -1,8 +1,8 @@
 //! Tests alarms that belong to a member that has been removed from the cluster.
 
-use decklog::wire::etcdserverpb::alarm_request::AlarmAction;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use decklog::wire::etcdserverpb::{AlarmRequest, AlarmType};
+use decklog::internal::wire::etcdserverpb::alarm_request::AlarmAction;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::{AlarmRequest, AlarmType};
 
 use crate::cluster::members::{Cluster, Options, channel};
 use crate::cluster::membership::remove_member;

@@ -16,9 +16,9 @@ use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use crate::cluster::members::{channel, retry_until_ok};

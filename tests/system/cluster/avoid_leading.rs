@@ -5,8 +5,8 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use decklog::wire::etcdserverpb::LeaseKeepAliveRequest;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::LeaseKeepAliveRequest;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
 use tokio::task::JoinSet;
 use tonic::Status;
 

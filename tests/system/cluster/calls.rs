@@ -4,15 +4,15 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::request_op::Request as Operation;
-use decklog::wire::etcdserverpb::watch_request::RequestUnion;
-use decklog::wire::health::HealthCheckRequest;
-use decklog::wire::health::health_client::HealthClient;
-use decklog::wire::v3electionpb::LeaderRequest;
-use decklog::wire::v3electionpb::election_client::ElectionClient;
-use decklog::wire::v3lockpb::UnlockRequest;
-use decklog::wire::v3lockpb::lock_client::LockClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::request_op::Request as Operation;
+use decklog::internal::wire::etcdserverpb::watch_request::RequestUnion;
+use decklog::internal::wire::health::HealthCheckRequest;
+use decklog::internal::wire::health::health_client::HealthClient;
+use decklog::internal::wire::v3electionpb::LeaderRequest;
+use decklog::internal::wire::v3electionpb::election_client::ElectionClient;
+use decklog::internal::wire::v3lockpb::UnlockRequest;
+use decklog::internal::wire::v3lockpb::lock_client::LockClient;
 use pb::auth_client::AuthClient;
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;

@@ -1,9 +1,9 @@
 //! Tests a client that cancels a Lock call while the write of its lock key is still uncommitted.
 
-use decklog::wire::etcdserverpb::LeaseGrantRequest;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::v3lockpb::LockRequest;
-use decklog::wire::v3lockpb::lock_client::LockClient;
+use decklog::internal::wire::etcdserverpb::LeaseGrantRequest;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::v3lockpb::LockRequest;
+use decklog::internal::wire::v3lockpb::lock_client::LockClient;
 
 use crate::cluster::members::{Cluster, Options, channel};
 use crate::support::http_client;

@@ -6,8 +6,8 @@ mod slow;
 
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use tempfile::TempDir;
 use tokio::time::timeout;
 use tonic::{Code, Status};

@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::{PutRequest, RangeRequest};
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::{PutRequest, RangeRequest};
 use tonic::Request;
 
 use crate::cluster::members::{Cluster, Options, channel};

@@ -1,7 +1,7 @@
 //! Tests members that restart with an empty data directory. Their peers reject them under their old ID. With
 //! `--rejoin`, they join under a new ID.
 
-use decklog::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb as pb;
 
 use crate::cluster::lost_store::put_several;
 use crate::cluster::members::{Acknowledged, Cluster};

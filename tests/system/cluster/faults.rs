@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use tonic::Status;

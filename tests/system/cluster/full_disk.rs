@@ -3,9 +3,9 @@
 
 use std::error::Error;
 
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use decklog::wire::etcdserverpb::{DeleteRangeRequest, MoveLeaderRequest, PutRequest};
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::{DeleteRangeRequest, MoveLeaderRequest, PutRequest};
 use tonic::Status;
 
 use crate::cluster::degraded::get;

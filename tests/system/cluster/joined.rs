@@ -2,10 +2,10 @@
 //! member must know the release of every peer. Regression tests: a peer's release was not recorded if the peer
 //! connected before the member list was known.
 
-use decklog::wire::authpb::UserAddOptions;
-use decklog::wire::etcdserverpb::auth_client::AuthClient;
-use decklog::wire::etcdserverpb::downgrade_request::DowngradeAction;
-use decklog::wire::etcdserverpb::{AuthUserAddRequest, AuthUserListRequest};
+use decklog::internal::wire::authpb::UserAddOptions;
+use decklog::internal::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::internal::wire::etcdserverpb::downgrade_request::DowngradeAction;
+use decklog::internal::wire::etcdserverpb::{AuthUserAddRequest, AuthUserListRequest};
 use tonic::{Code, Status};
 
 use crate::cluster::members::{Cluster, Options, channel};

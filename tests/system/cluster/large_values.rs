@@ -1,8 +1,8 @@
 //! Tests large values, in Decklog and in etcd. `--max-request-bytes` limits only the requests of a member's own
 //! clients. Its peers persist, send and read a larger value regardless of their own limits.
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 
 use crate::cluster::members::{Cluster, Options, channel};
 use crate::cluster::membership::{add_despite_elections, retry_while_unhealthy};

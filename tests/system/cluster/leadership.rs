@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use tonic::{Code, Response, Status};
 
 use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use decklog::wire::etcdserverpb::{PutRequest, RangeRequest, StatusRequest};
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::{PutRequest, RangeRequest, StatusRequest};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 use tonic::Status;
@@ -367,12 +367,15 @@ impl Cluster {
         self.wait_for_failure(member, self.spawn(member)).await
     }
 
-    pub async fn status(&self, member: usize) -> decklog::wire::etcdserverpb::StatusResponse {
+    pub async fn status(&self, member: usize) -> decklog::internal::wire::etcdserverpb::StatusResponse {
         self.try_status(member).await.expect("the member answers")
     }
 
     /// Requests a member's status. The request fails if the member is unhealthy, because it then rejects clients.
-    async fn try_status(&self, member: usize) -> Result<decklog::wire::etcdserverpb::StatusResponse, Status> {
+    async fn try_status(
+        &self,
+        member: usize,
+    ) -> Result<decklog::internal::wire::etcdserverpb::StatusResponse, Status> {
         let mut client = MaintenanceClient::new(channel(&self.urls[member]));
         Ok(client.status(StatusRequest {}).await?.into_inner())
     }

@@ -1,9 +1,9 @@
 //! Tests membership changes that are requested at any of three members. Afterwards, every member has the same member
 //! list, also after a restart. A removed member stops and cannot return.
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 use tonic::Status;
 use tonic::transport::Channel;
 

@@ -21,13 +21,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::auth_client::AuthClient;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::request_op::Request as Operation;
-use decklog::wire::moving::SetMixedRequest;
-use decklog::wire::moving::move_client::MoveClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::request_op::Request as Operation;
+use decklog::internal::wire::moving::SetMixedRequest;
+use decklog::internal::wire::moving::move_client::MoveClient;
 use tonic::Code;
 
 use crate::cluster::elections::STEADY;

@@ -1,9 +1,9 @@
 //! Tests that members with the same data never raise the CORRUPT alarm, however far one lags behind another.
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::auth_client::AuthClient;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
 
 use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};
 use crate::cluster::membership;

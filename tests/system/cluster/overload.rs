@@ -14,9 +14,9 @@ mod waits;
 
 use std::time::Instant;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::auth_client::AuthClient;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 use futures_util::future::try_join_all;
 use tokio::task::spawn_blocking;
 

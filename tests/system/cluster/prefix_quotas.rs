@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb as pb;
 use futures_util::future::join_all;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;

@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use decklog::wire::etcdserverpb::DowngradeRequest;
-use decklog::wire::etcdserverpb::downgrade_request::DowngradeAction;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::DowngradeRequest;
+use decklog::internal::wire::etcdserverpb::downgrade_request::DowngradeAction;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use tonic::{Code, Status};
 
 use crate::cluster::leases::{Renewals, grant};

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb::PutRequest;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::PutRequest;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 use tokio::task::JoinSet;
 
 use crate::cluster::members::{Cluster, Options, channel};

@@ -3,12 +3,12 @@
 
 use std::path::Path;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::watch_client::WatchClient;
-use decklog::wire::etcdserverpb::watch_request::RequestUnion;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::watch_client::WatchClient;
+use decklog::internal::wire::etcdserverpb::watch_request::RequestUnion;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use tonic::{Status, Streaming};

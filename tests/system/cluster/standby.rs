@@ -7,9 +7,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

@@ -3,8 +3,8 @@
 use rcgen::ExtendedKeyUsagePurpose;
 use tempfile::TempDir;
 
-use decklog::wire::etcdserverpb::MemberUpdateRequest;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb::MemberUpdateRequest;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
 
 use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};
 use crate::support::certificates::{Authority, CertificateOptions};

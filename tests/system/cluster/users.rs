@@ -13,9 +13,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use decklog::bench::codec::RawCodec;
-use decklog::wire::authpb::{Permission, UserAddOptions, permission::Type};
-use decklog::wire::etcdserverpb as pb;
+use decklog::internal::wire::authpb::permission::Type;
+use decklog::internal::wire::authpb::{Permission, UserAddOptions};
+use decklog::internal::wire::{RawCodec, etcdserverpb as pb};
 use futures_util::StreamExt;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;

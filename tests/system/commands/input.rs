@@ -3,6 +3,8 @@
 use std::fs;
 use std::process::Command;
 
+use decklog::internal::config;
+
 use crate::cluster::backup::{Backup, KEY, put};
 use crate::support::captured::{CapturedProcess, Output};
 use crate::support::peers::skip_on_this_machine;
@@ -172,7 +174,7 @@ async fn commands_name_misspelt_variables() {
 async fn a_retention_that_may_mean_months_is_refused() {
     let load = |keep: &str| {
         let args = ["--backup-to=backup".into(), format!("--backup-keep={keep}").into()];
-        decklog::config::load(args.into(), &[], &|_| false).err().map(|error| error.to_string())
+        config::load(args.into(), &[], config::DataDirs::EMPTY).err().map(|error| error.to_string())
     };
     for keep in ["1m", "3 m", "59m", "1.5m"] {
         assert!(load(keep).is_some_and(|error| error.contains("use min or months")), "{keep}");

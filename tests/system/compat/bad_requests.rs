@@ -5,7 +5,7 @@ mod kv;
 mod lease;
 mod maintenance;
 
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::{
     DowngradeRequest, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
     MoveLeaderRequest,
 };

@@ -1,10 +1,10 @@
 //! The known differences between etcd 3.5, which the tests run, and etcd 3.7, which Decklog follows. Each has its
 //! reason. No other difference is allowed.
 
-use decklog::wire::EncodedKeyValue;
-use decklog::wire::etcdserverpb::request_op::Request;
-use decklog::wire::etcdserverpb::response_op::Response;
-use decklog::wire::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
+use decklog::internal::wire::EncodedKeyValue;
+use decklog::internal::wire::etcdserverpb::request_op::Request;
+use decklog::internal::wire::etcdserverpb::response_op::Response;
+use decklog::internal::wire::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 
 use crate::compat::response::StepResponse;
 use crate::compat::sequences::Step;

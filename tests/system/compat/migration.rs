@@ -5,8 +5,8 @@
 mod calls;
 mod contents;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::auth_client::AuthClient;
 use tonic::transport::Channel;
 
 use super::sequences::Generator;

@@ -1,8 +1,8 @@
 //! Runs the comparisons with `decklog grpc-proxy` in front of Decklog, with and without a namespace.
 
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::request_op::Request;
-use decklog::wire::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::request_op::Request;
+use decklog::internal::wire::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
 use tonic::transport::Channel;
 
 use super::compare::Comparison;
@@ -86,7 +86,7 @@ fn close_deletions(txn: &mut TxnRequest) {
     }
 }
 
-async fn all_pairs(channel: &Channel) -> Vec<decklog::wire::EncodedKeyValue> {
+async fn all_pairs(channel: &Channel) -> Vec<decklog::internal::wire::EncodedKeyValue> {
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     KvClient::new(channel.clone()).range(all).await.expect("read").into_inner().kvs
 }

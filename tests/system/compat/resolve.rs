@@ -2,11 +2,11 @@
 //! Responses get the sequence's placeholder lease IDs back, and lose the cluster ID, member ID and raft term, which
 //! differ between the two sides.
 
-use decklog::wire::etcdserverpb::compare::TargetUnion;
-use decklog::wire::etcdserverpb::request_op::Request;
-use decklog::wire::etcdserverpb::response_op::Response;
-use decklog::wire::etcdserverpb::{RangeRequest, ResponseHeader, TxnRequest, TxnResponse};
-use decklog::wire::{EncodedKeyValue, Event};
+use decklog::internal::wire::etcdserverpb::compare::TargetUnion;
+use decklog::internal::wire::etcdserverpb::request_op::Request;
+use decklog::internal::wire::etcdserverpb::response_op::Response;
+use decklog::internal::wire::etcdserverpb::{RangeRequest, ResponseHeader, TxnRequest, TxnResponse};
+use decklog::internal::wire::{EncodedKeyValue, Event};
 
 use crate::compat::response::StepResponse;
 use crate::compat::sequences::{FIRST_LITERAL_REVISION, SERVER_CHOSEN, Step};

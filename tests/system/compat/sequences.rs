@@ -9,7 +9,7 @@ pub mod lease;
 pub mod txn;
 pub mod watch;
 
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
     LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, TxnRequest,
     WatchCreateRequest,

@@ -1,7 +1,7 @@
 //! One side of a comparison: a server or a cluster. Sends requests to any member, and tracks revisions, leases and
 //! watches.
 
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseLeasesRequest, LeaseRevokeRequest, RangeRequest,
     RangeResponse,
 };

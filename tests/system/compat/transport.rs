@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use decklog::front::GATEWAY_PATHS;
-use decklog::wire::DESCRIPTORS;
+use decklog::internal::api::GATEWAY_PATHS;
+use decklog::internal::wire::DESCRIPTORS;
 use http::{HeaderMap, Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};

@@ -6,9 +6,9 @@ mod log;
 
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb::watch_client::WatchClient;
-use decklog::wire::etcdserverpb::watch_request::RequestUnion;
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::watch_client::WatchClient;
+use decklog::internal::wire::etcdserverpb::watch_request::RequestUnion;
+use decklog::internal::wire::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use tokio::sync::mpsc;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use decklog::client_error::ClientError;
+use decklog::internal::ClientError;
 
 use crate::contract::tables::{assert_same, table, text};
 

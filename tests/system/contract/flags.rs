@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::process::Command;
 
-use decklog::config::flags::{self, Flag, FlagEffect, Kind};
-use decklog::config::{self, Invocation};
+use decklog::internal::config::{self, Invocation};
+use decklog::internal::flags::{self, Flag, FlagEffect, Kind};
 use serde_json::Value;
 
 use crate::contract::tables::{assert_same, table, text};
@@ -341,7 +341,7 @@ fn without_value(outcome: String) -> String {
 fn outcome(args: &[String], env: &[(&str, &str)]) -> String {
     let args = args.iter().map(OsString::from).collect();
     let env: Vec<_> = env.iter().map(|(key, value)| (OsString::from(key), OsString::from(value))).collect();
-    match config::load(args, &env, &|_| false) {
+    match config::load(args, &env, config::DataDirs::EMPTY) {
         Ok(Invocation::Serve(config)) => format!("{config:?}"),
         Ok(Invocation::Print(text)) => panic!("no argument asks for this text: {text}"),
         Err(refused) => refused.to_string(),

@@ -88,7 +88,7 @@ async fn every_rpc_has_metrics_from_the_start() {
         let metric = &scrape.metrics[name];
         assert_eq!((metric.kind.as_str(), metric.labels()), (kind, labels), "{name}");
     }
-    for (service, method, client_streams, server_streams) in decklog::wire::RPCS {
+    for (service, method, client_streams, server_streams) in decklog::internal::wire::RPCS {
         let kind = match (client_streams, server_streams) {
             (true, _) => "bidi_stream",
             (false, true) => "server_stream",

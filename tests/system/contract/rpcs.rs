@@ -1,9 +1,9 @@
 //! Checks that every RPC is implemented, and that unknown ones get the error text of Go's gRPC.
 
-use decklog::wire::RPCS;
-use decklog::wire::health::health_check_response::ServingStatus;
-use decklog::wire::health::health_client::HealthClient;
-use decklog::wire::health::{HealthCheckRequest, HealthListRequest};
+use decklog::internal::wire::RPCS;
+use decklog::internal::wire::health::health_check_response::ServingStatus;
+use decklog::internal::wire::health::health_client::HealthClient;
+use decklog::internal::wire::health::{HealthCheckRequest, HealthListRequest};
 use http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};

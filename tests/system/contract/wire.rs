@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
-use decklog::wire::{self, Event, KeyValue};
+use decklog::internal::wire::{self, Event, KeyValue};
 use prost::Message;
 use prost_reflect::{Cardinality, DescriptorPool, DynamicMessage, FieldDescriptor, Kind};
 use serde_json::Value;

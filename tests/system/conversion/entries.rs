@@ -5,11 +5,11 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::process::Command;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::auth_client::AuthClient;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::request_op::Request as Operation;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::request_op::Request as Operation;
 
 use super::cluster::{common_contents, start, three_members};
 use super::{Etcd, as_decklog, convert, copy_of, names_in, run, tool, use_database_of, use_jwt};

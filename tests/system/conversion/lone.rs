@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
-use decklog::wire::etcdserverpb::HashKvRequest;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::HashKvRequest;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::{Etcd, Load, as_decklog, assert_has_keys, convert, copy_of, names_in, run, tool};
 use crate::support::peers::peer_or_skip;

@@ -6,8 +6,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use decklog::storage::disk::RealDisk;
-use decklog::storage::wal::{InspectedRecord, inspect};
+use decklog::internal::storage::RealDisk;
+use decklog::internal::wal::{InspectedRecord, inspect};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;

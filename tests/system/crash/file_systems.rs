@@ -5,9 +5,9 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
 
-use decklog::ids::FullRevision;
-use decklog::storage::{DiskStore, DiskStoreOptions, Error, Store};
-use decklog::wire::etcdserverpb::{
+use decklog::internal::ids::FullRevision;
+use decklog::internal::storage::{DiskStore, DiskStoreOptions, Error, Store};
+use decklog::internal::wire::etcdserverpb::{
     CompactionRequest, DefragmentRequest, LeaseGrantRequest, LeaseLeasesRequest, PutRequest,
 };
 

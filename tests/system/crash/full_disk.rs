@@ -11,8 +11,8 @@ mod under_load;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb::watch_request::RequestUnion;
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::watch_request::RequestUnion;
+use decklog::internal::wire::etcdserverpb::{
     PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use tonic::{Code, Status, Streaming};

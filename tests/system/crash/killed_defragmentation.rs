@@ -4,7 +4,7 @@
 
 use std::fs;
 
-use decklog::wire::etcdserverpb::{DefragmentRequest, PutRequest, RangeRequest};
+use decklog::internal::wire::etcdserverpb::{DefragmentRequest, PutRequest, RangeRequest};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 

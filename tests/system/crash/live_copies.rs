@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::Path;
 
-use decklog::wire::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
+use decklog::internal::wire::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
 
 use crate::crash::damaged_files::assert_refused_start;
 use crate::crash::history::value_of;

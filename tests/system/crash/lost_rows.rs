@@ -6,12 +6,12 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use decklog::ids::FullRevision;
-use decklog::storage::{DiskStore, DiskStoreOptions, Store};
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use decklog::wire::etcdserverpb::{
+use decklog::internal::ids::FullRevision;
+use decklog::internal::storage::{DiskStore, DiskStoreOptions, Store};
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::{
     DefragmentRequest, LeaseGrantRequest, LeaseLeasesRequest, PutRequest, RangeRequest,
 };
 use futures_util::future::join_all;

@@ -1,8 +1,8 @@
 //! A client that compacts, defragments and reads checksums during writes. After a crash, it checks their results.
 
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::{
     CompactionRequest, DefragmentRequest, HashKvRequest, HashKvResponse, RangeRequest,
 };
 use rand::RngExt;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use bytes::Bytes;
-use decklog::storage::wal::{Owner, WalEntry};
+use decklog::internal::wal::{Owner, WalEntry};
 
 use crate::crash::damaged_files::{CrashedMember, assert_refused_start};
 use crate::crash::wal_files::WalContents;

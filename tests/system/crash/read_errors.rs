@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use decklog::wire::etcdserverpb::auth_client::AuthClient;
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::internal::wire::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleListRequest, CompactionRequest, DefragmentRequest,
     PutRequest,
 };

@@ -5,10 +5,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use decklog::storage::disk::RealDisk;
-use decklog::storage::wal::{self, InspectedRecord};
-use decklog::wire::etcdserverpb::request_op::Request;
-use decklog::wire::etcdserverpb::{
+use decklog::internal::storage::RealDisk;
+use decklog::internal::wal::{self, InspectedRecord};
+use decklog::internal::wire::etcdserverpb::request_op::Request;
+use decklog::internal::wire::etcdserverpb::{
     HashKvRequest, MemberAddRequest, PutRequest, RequestOp, StatusRequest, TxnRequest,
 };
 use rand::SeedableRng;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Included};
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb::{HashKvRequest, PutRequest};
+use decklog::internal::wire::etcdserverpb::{HashKvRequest, PutRequest};
 
 use crate::crash::history::History;
 use crate::crash::journal::possible_counts;

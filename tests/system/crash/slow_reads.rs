@@ -1,6 +1,6 @@
 //! A disk on which one pass over the store takes longer than the time between two compactions.
 
-use decklog::wire::etcdserverpb::{CompactionRequest, HashKvRequest, PutRequest};
+use decklog::internal::wire::etcdserverpb::{CompactionRequest, HashKvRequest, PutRequest};
 
 use crate::crash::process::Member;
 use crate::support::bad_disk;

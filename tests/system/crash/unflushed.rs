@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use decklog::wire::etcdserverpb::PutRequest;
+use decklog::internal::wire::etcdserverpb::PutRequest;
 
 use super::kill_under_load;
 use super::process::Member;

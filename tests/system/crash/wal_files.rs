@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use decklog::storage::disk::RealDisk;
-use decklog::storage::wal::{HardState, InspectedRecord, Owner, Wal, WalEntry, WalOptions, inspect};
+use decklog::internal::storage::RealDisk;
+use decklog::internal::wal::{HardState, InspectedRecord, Owner, Wal, WalEntry, WalOptions, inspect};
 
 const ENTRIES_PER_RECORD: usize = 50;
 

@@ -1,7 +1,7 @@
 //! Replaces the parts of etcdctl's output that differ between any two servers: ids, ports, times.
 
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb::{
     DeleteRangeResponse, MemberListRequest, MemberListResponse, PutResponse, RangeResponse, TxnResponse,
 };
 use prost::Message;

@@ -6,9 +6,9 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::time::Instant;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::alarm_request::AlarmAction;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::alarm_request::AlarmAction;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use rand::Rng;
 
 use super::{

@@ -1,9 +1,9 @@
 //! Tests which leases a restore has, and with which TTLs. A watch shows neither grants, revocations nor TTLs.
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::{
     DOWNLOADS, Follower, check_unbroken, ctl, empty_target, etcd, etcd_and_target, put_with_lease, revoke,

@@ -3,11 +3,11 @@
 use std::fs;
 use std::path::Path;
 
-use decklog::net::{Dialer, Target};
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::request_op::Request;
+use decklog::internal::net::{Dialer, Target};
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::request_op::Request;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tonic::transport::{Channel, Endpoint};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use decklog::wire::KeyValue;
+use decklog::internal::wire::KeyValue;
 use futures_util::{StreamExt, stream};
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use decklog::wire::KeyValue;
+use decklog::internal::wire::KeyValue;
 
 use super::{
     DOWNLOADS, Follower, LAST_SAVE, calls, check_unbroken, ctl, etcd_and_target, pass_raft_index, spans,

@@ -4,7 +4,7 @@
 use std::io::Write;
 use std::net::Shutdown;
 
-use decklog::net::{Target, WireProtocol};
+use decklog::internal::net::{Target, WireProtocol};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 

@@ -1,8 +1,8 @@
 //! Tests the error messages and the memory use of unusual JSON requests.
 
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::request_op::Request;
-use decklog::wire::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::request_op::Request;
+use decklog::internal::wire::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 use serde_json::{Value, json};
 
 use super::status_and_error;

@@ -3,10 +3,10 @@
 
 use std::process::Command;
 
-use decklog::wire::etcdserverpb::alarm_request::AlarmAction;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use decklog::wire::etcdserverpb::{AlarmRequest, AlarmType, PutRequest};
+use decklog::internal::wire::etcdserverpb::alarm_request::AlarmAction;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::{AlarmRequest, AlarmType, PutRequest};
 
 use crate::support::http_client::{self, HttpResponse};
 use crate::support::peers::peer_or_skip;

@@ -4,8 +4,8 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::{PutRequest, RangeRequest};
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::{PutRequest, RangeRequest};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tonic::transport::Channel;

@@ -4,10 +4,10 @@
 use std::io::{Read, Write};
 
 use bytes::Bytes;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::watch_client::WatchClient;
-use decklog::wire::etcdserverpb::watch_request::RequestUnion;
-use decklog::wire::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest};
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::watch_client::WatchClient;
+use decklog::internal::wire::etcdserverpb::watch_request::RequestUnion;
+use decklog::internal::wire::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest};
 use tonic::{Code, Status};
 
 use crate::calls::raw_client::{PUT, plain};

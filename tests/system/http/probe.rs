@@ -5,9 +5,9 @@ use std::net::TcpListener;
 use std::process::Command;
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb::alarm_request::AlarmAction;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use decklog::wire::etcdserverpb::{AlarmRequest, AlarmType};
+use decklog::internal::wire::etcdserverpb::alarm_request::AlarmAction;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::{AlarmRequest, AlarmType};
 
 use crate::support::captured::CapturedProcess;
 use crate::support::peers::peer_or_skip;

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::process::Command;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use decklog::kubernetes::{EncryptionKeys, Error, Object, to_yaml};
-use decklog::wire::KeyValue;
+use decklog::internal::kubernetes::{EncryptionKeys, Error, Object, to_yaml};
+use decklog::internal::wire::KeyValue;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -310,7 +310,7 @@ fn every_field_is_decoded_as_in_the_fixtures_of_kubernetes() {
         compared += 1;
     }
     println!("compared {compared} fixtures");
-    assert!(compared > 100, "{compared}");
+    assert!(compared > 400, "{compared}");
 }
 
 #[test]

@@ -4,7 +4,7 @@
 use std::fs;
 use std::process::Command;
 
-use decklog::wire::etcdserverpb::alarm_request::AlarmAction;
+use decklog::internal::wire::etcdserverpb::alarm_request::AlarmAction;
 
 use super::{READY, UNHEALTHY, count, parse_lines, request_health, set_alarm};
 use crate::support::captured::CapturedProcess;

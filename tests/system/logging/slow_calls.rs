@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use decklog::wire::v3lockpb::LockRequest;
-use decklog::wire::v3lockpb::lock_client::LockClient;
+use decklog::internal::wire::v3lockpb::LockRequest;
+use decklog::internal::wire::v3lockpb::lock_client::LockClient;
 use serde_json::Value;
 
 use super::{count, parse_lines, put_and_get};

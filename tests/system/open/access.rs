@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
-use decklog::wire::{RPCS, RawCodec};
+use decklog::internal::wire::{RPCS, RawCodec};
 use serde_json::{Value, json};
 use tonic::Request;
 use tonic::client::Grpc;

@@ -1,9 +1,9 @@
 //! Tests that an alarm is logged once, with the numbers that explain it.
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::alarm_request::AlarmAction;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::alarm_request::AlarmAction;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::members::wait_for_log;
 use crate::support::server::{Server, decklog_program};

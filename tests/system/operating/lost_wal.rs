@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use decklog::ids::{ClusterId, MemberId};
-use decklog::storage::disk::RealDisk;
-use decklog::storage::wal::{Owner, Wal, WalOptions};
+use decklog::internal::ids::{ClusterId, MemberId};
+use decklog::internal::storage::RealDisk;
+use decklog::internal::wal::{Owner, Wal, WalOptions};
 
 use super::{count_keys, put};
 use crate::support::server::{Launch, Server, decklog_program};

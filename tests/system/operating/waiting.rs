@@ -3,8 +3,8 @@
 use std::fs;
 use std::process::Command;
 
-use decklog::wire::etcdserverpb::MemberAddRequest;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb::MemberAddRequest;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
 
 use super::members::{new_members, start_cluster, wait_for_log};
 use super::put;

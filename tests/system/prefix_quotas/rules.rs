@@ -1,7 +1,7 @@
 //! Tests the syntax of `--prefix-quota` and `--compact-when-full` in flags, environment variables and the configuration
 //! file.
 
-use decklog::config::{self, Invocation};
+use decklog::internal::config::{self, Invocation};
 use proptest::prelude::*;
 
 use crate::support::seeds::properties;
@@ -9,7 +9,7 @@ use crate::support::seeds::properties;
 /// Loads the configuration, and returns its `Debug` output or the error message.
 fn load(flag: &str, variables: &[(&str, &str)]) -> Result<String, String> {
     let variables = Vec::from_iter(variables.iter().map(|(name, value)| (name.into(), value.into())));
-    match config::load(vec![flag.into()], &variables, &|_| false) {
+    match config::load(vec![flag.into()], &variables, config::DataDirs::EMPTY) {
         Ok(Invocation::Serve(config)) => Ok(format!("{config:?}")),
         Ok(Invocation::Print(text)) => panic!("{text}"),
         Err(error) => Err(error.to_string()),

@@ -4,11 +4,10 @@
 use std::fs;
 use std::time::Duration;
 
-use decklog::net::tls::TlsArguments;
-use decklog::net::{Dialer, Target};
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::v3lockpb::LockRequest;
-use decklog::wire::v3lockpb::lock_client::LockClient;
+use decklog::internal::net::{Dialer, Target, TlsArguments};
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::v3lockpb::LockRequest;
+use decklog::internal::wire::v3lockpb::lock_client::LockClient;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use tonic::Code;

@@ -1,7 +1,7 @@
 //! Tests the gRPC proxy's `--namespace`. `compat/proxied.rs` runs random operation sequences in a namespace.
 
 use bytes::Bytes;
-use decklog::wire::{RPCS, RawCodec, etcdserverpb as pb};
+use decklog::internal::wire::{RPCS, RawCodec, etcdserverpb as pb};
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::request_op::Request as Op;

@@ -3,10 +3,10 @@
 
 use std::path::Path;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use tonic::transport::Channel;
 
 use super::{new_cluster, start_all};

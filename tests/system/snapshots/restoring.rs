@@ -5,13 +5,13 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
 };
-use decklog::wire::usage::SpaceRequest;
-use decklog::wire::usage::usage_client::UsageClient;
+use decklog::internal::wire::usage::SpaceRequest;
+use decklog::internal::wire::usage::usage_client::UsageClient;
 
 use super::{read_state, run};
 use crate::support::http_client;

@@ -128,7 +128,7 @@ async fn newer_formats_fail_and_older_ones_upgrade() {
     let format = current["format"].as_u64().expect("the format is a number");
     let mut newer = current.clone();
     // A directory is raised to the newest format once it holds data that older releases cannot read.
-    let newest = format + u64::from(decklog::version::RELEASE);
+    let newest = format + u64::from(decklog::internal::version::RELEASE);
     newer["format"] = (newest + 1).into();
     fs::write(&identity, newer.to_string()).expect("decklog.json can be written");
     let path = identity.display();

@@ -3,8 +3,8 @@
 
 use std::fs;
 
-use decklog::wire::etcdserverpb::LeaseGrantRequest;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::LeaseGrantRequest;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
 
 use crate::support::certificates::Authority;
 use crate::support::peers::peer_or_skip;

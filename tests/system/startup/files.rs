@@ -5,8 +5,8 @@ use std::path::Path;
 
 use super::{assert_refused, list_names, run_in};
 use crate::support::server::{Launch, Server, decklog_program};
-use decklog::wire::etcdserverpb::MemberListRequest;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb::MemberListRequest;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
 
 /// Starts a server with all settings in a configuration file. `text` builds the file from the client URL, the peer URL
 /// and the working directory.

@@ -1,9 +1,8 @@
 //! Tests that member and cluster IDs match those that etcd computes, and persist in the data directory.
 
-use decklog::wire::etcdserverpb::MemberListRequest;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::{PutRequest, RangeRequest};
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::{MemberListRequest, PutRequest, RangeRequest};
 
 use crate::support::peers::peer_or_skip;
 use crate::support::ports::free_port;

@@ -3,9 +3,9 @@
 use std::ffi::OsString;
 use std::fs;
 
-use decklog::config;
-use decklog::wire::etcdserverpb::auth_client::AuthClient;
-use decklog::wire::etcdserverpb::{AuthUserAddRequest, AuthenticateRequest};
+use decklog::internal::config;
+use decklog::internal::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::internal::wire::etcdserverpb::{AuthUserAddRequest, AuthenticateRequest};
 
 use super::{list_names, run_in};
 use crate::etcdctl::builtin::{flags_for, stdout};
@@ -18,7 +18,9 @@ const PEER_TLS: &str = "--listen-peer-urls=https://127.0.0.1:2 --peer-auto-tls";
 /// Loads a configuration without starting a server. Returns the error, if any.
 fn refusal(flags: &str, has_data: bool) -> Option<String> {
     let args = flags.split(' ').map(OsString::from).collect();
-    config::load(args, &[], &|_| has_data).err().map(|error| error.to_string())
+    config::load(args, &[], config::DataDirs { is_initialised: &|_| has_data, ..config::DataDirs::EMPTY })
+        .err()
+        .map(|error| error.to_string())
 }
 
 fn assert_refused_with(flags: &str, has_data: bool, text: &str) {
@@ -30,7 +32,13 @@ fn assert_refused_with(flags: &str, has_data: bool, text: &str) {
 fn a_variable_that_only_seems_to_protect_the_data_is_refused() {
     let is_refused = |flag: &str, names: &[&str], has_data: bool| {
         let env: Vec<_> = names.iter().map(|name| (OsString::from(name), OsString::from("secret"))).collect();
-        let error = config::load(vec![flag.into()], &env, &|_| has_data).err().map(|error| error.to_string());
+        let error = config::load(
+            vec![flag.into()],
+            &env,
+            config::DataDirs { is_initialised: &|_| has_data, ..config::DataDirs::EMPTY },
+        )
+        .err()
+        .map(|error| error.to_string());
         error.inspect(|error| assert!(error.contains(&format!("or unset {}", names[0])), "{error}")).is_some()
     };
     for name in ["ETCD_BACKUP_KEYFILE", "DECKLOG_BACKUP_KEY_FILE"] {

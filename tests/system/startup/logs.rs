@@ -3,8 +3,8 @@
 use std::fs;
 use std::os::unix::net::UnixDatagram;
 
-use decklog::wire::etcdserverpb::StatusRequest;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::StatusRequest;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::{LIMIT, run_in};
 use crate::support::peers::peer_or_skip;
@@ -171,7 +171,7 @@ async fn waiting_member_logs_its_version_and_tells_systemd_why() {
     assert!(server.wait_for_log(r#""msg":"waiting""#).await);
     assert_eq!(
         line_of(&server.launch.log(), "starting Decklog")["version"],
-        decklog::version::DECKLOG_VERSION
+        decklog::internal::version::DECKLOG_VERSION
     );
     let messages = notifications_until(&socket, &absent);
     assert!(messages.iter().all(|message| message.starts_with("STATUS=")), "{messages:?}");

@@ -7,10 +7,12 @@ mod mistakes;
 use std::fs::File;
 use std::path::Path;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
 use mistakes::Refusal::{Extended, OnlyDecklog, Same};
 use mistakes::{INCONSISTENT_FLAGS, INVALID_URLS, MALFORMED_FLAGS, Mistake};
+
+use decklog::internal::config;
 
 use super::{assert_refused, list_names, run_in};
 use crate::support::peers::peer_or_skip;
@@ -117,7 +119,7 @@ async fn member_add_refuses_invalid_urls() {
 }
 
 fn config_error(flag: &str) -> String {
-    match decklog::config::load(vec![flag.into()], &[], &|_| false) {
+    match config::load(vec![flag.into()], &[], config::DataDirs::EMPTY) {
         Err(error) => error.to_string(),
         Ok(_) => panic!("{flag} is accepted"),
     }

@@ -4,16 +4,16 @@
 use std::io::Read;
 use std::time::{Duration, Instant};
 
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::watch_client::WatchClient;
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::watch_client::WatchClient;
+use decklog::internal::wire::etcdserverpb::watch_request::RequestUnion;
+use decklog::internal::wire::etcdserverpb::{
     LeaseKeepAliveRequest, PutRequest, PutResponse, RangeRequest, WatchCreateRequest, WatchRequest,
-    watch_request::RequestUnion,
 };
-use decklog::wire::health::HealthCheckRequest;
-use decklog::wire::health::health_check_response::ServingStatus;
-use decklog::wire::health::health_client::HealthClient;
+use decklog::internal::wire::health::HealthCheckRequest;
+use decklog::internal::wire::health::health_check_response::ServingStatus;
+use decklog::internal::wire::health::health_client::HealthClient;
 use http::uri::PathAndQuery;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;

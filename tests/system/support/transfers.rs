@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb::MoveLeaderRequest;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::MoveLeaderRequest;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 

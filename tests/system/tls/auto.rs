@@ -9,7 +9,7 @@ use crate::support::http_client;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{LIMIT, until};
-use decklog::net::tls::TlsArguments;
+use decklog::internal::net::TlsArguments;
 
 #[tokio::test]
 async fn auto_tls_creates_and_keeps_a_certificate() {

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use decklog::net::tls::TlsArguments;
+use decklog::internal::net::TlsArguments;
 
 use super::{authority, client_tls, get, with_tls};
 use crate::support::captured::CapturedProcess;

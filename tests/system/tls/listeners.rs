@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use decklog::net::WireProtocol;
+use decklog::internal::net::WireProtocol;
 use rcgen::ExtendedKeyUsagePurpose;
 
 use super::{authority, client_tls, exchange, get, with_tls};
@@ -139,7 +139,7 @@ async fn oldest_handshake_is_closed_at_the_concurrency_limit() {
     let (_dir, authority) = authority();
     let (launch, url) = with_tls(decklog_program(), &authority, &[]);
     let server = Server::launch(launch).await;
-    decklog::process::use_all_files().expect("the limit can be raised");
+    decklog::internal::server::use_all_files().expect("the limit can be raised");
     let address = url.trim_start_matches("https://");
     let started = Instant::now();
     let silent: Vec<_> = (0..1050).map(|_| TcpStream::connect(address).expect("connected")).collect();

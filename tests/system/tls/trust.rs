@@ -13,8 +13,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use decklog::net::tls::TlsArguments;
-use decklog::net::{Target, WireProtocol};
+use decklog::internal::net::{Target, TlsArguments, WireProtocol};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};

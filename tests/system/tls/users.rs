@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use decklog::net::WireProtocol;
+use decklog::internal::net::WireProtocol;
 
 use super::{authority, client_tls, exchange, with_tls};
 use crate::support::captured::CapturedProcess;

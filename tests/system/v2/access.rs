@@ -5,7 +5,7 @@ use std::process::Command;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use decklog::net::WireProtocol;
+use decklog::internal::net::WireProtocol;
 
 use super::{call, read_through, send};
 use crate::support::captured::CapturedProcess;

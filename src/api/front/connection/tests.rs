@@ -67,7 +67,7 @@ fn serve_one(slot: ConnectionSlot, options: ConnectionOptions) -> TestConnection
 }
 
 async fn free_slot() -> ConnectionSlot {
-    ConnectionLimits::new(1000).take(METRICS, &mut None).await
+    ConnectionLimits::new(1000, usize::MAX).take(METRICS, &mut None).await
 }
 
 async fn read_response(client: &mut DuplexStream) {
@@ -128,7 +128,7 @@ async fn keepalive_pings_follow_the_options() {
 /// Opens a connection that sends `sent`, and then reaches the connection limit with others that are never evicted.
 /// Returns whether the first connection is then evicted to admit a new one.
 async fn is_evicted(sent: &[u8], responds: bool) -> (bool, TestConnection) {
-    let connection_limits = ConnectionLimits::new(1000);
+    let connection_limits = ConnectionLimits::new(1000, usize::MAX);
     let mut last_warning = None;
     let mut served = serve_one(connection_limits.take(METRICS, &mut last_warning).await, OPTIONS);
     served.responds.store(responds, Ordering::Relaxed);

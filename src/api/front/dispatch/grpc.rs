@@ -133,7 +133,7 @@ impl Dispatcher {
         let stream_cancellation = || this.stream_cancellation(deadline, requires_leader);
         let cancellation = if is_long_lived { stream_cancellation() } else { Cancellation::at(deadline) };
         let token = observation.token.as_ref().and_then(token_text);
-        request.extensions_mut().insert(CallContext { caller, token, deadline });
+        request.extensions_mut().insert(CallContext { caller, token });
         let ((head, source), max_bytes) = (request.into_parts(), this.max_message_bytes());
         let messages = RequestMessages::new(source, is_compressed, max_bytes);
         let body = RequestBody::new(messages, &call, max_bytes, is_long_lived.then(stream_cancellation));

@@ -198,7 +198,7 @@ impl Observation {
     fn user(&self) -> Option<String> {
         let (caller, token) = (self.caller.clone(), self.token.as_ref().and_then(token_text));
         let mut extensions = Extensions::new();
-        extensions.insert(CallContext { caller, token, deadline: None });
+        extensions.insert(CallContext { caller, token });
         // Checking credentials needs the tokio runtime, which no longer exists when a server drops its calls at
         // shutdown.
         tokio::runtime::Handle::try_current().ok()?;

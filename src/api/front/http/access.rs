@@ -47,7 +47,7 @@ impl HttpAccess {
             origins: config.listen.origins.as_slice().into(),
             hosts: config.listen.hosts.as_slice().into(),
             advertised: config.member.advertise_client_urls.iter().map(|url| url.host().to_owned()).collect(),
-            serves_ui: config.member.features.serves_ui,
+            serves_ui: config.serves_ui,
         }
     }
 

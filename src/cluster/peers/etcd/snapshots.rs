@@ -195,7 +195,7 @@ fn convert(
     let is_ahead = cluster.position.index > declared.index;
     if cluster.members.mixed().and_then(minor_version) >= Some(MEMBERS_IN_DATABASE) {
         let position = if is_ahead { cluster.position } else { declared };
-        return Ok(database.fill(incoming, position, &cluster.members)?);
+        return Ok(database.fill(incoming, position, &cluster.members, &mut |_| {})?);
     }
     if is_ahead {
         return Err("its database is newer than its member list; the leader will send another one".into());
@@ -203,7 +203,12 @@ fn convert(
     let members = members_in_message(snapshot)?;
     let version = members.mixed().or(cluster.members.mixed()).map(str::to_owned);
     let downgrade = cluster.members.downgrade().map(str::to_owned);
-    Ok(database.fill(incoming, declared, &members.with_mixed(version).with_downgrade(downgrade))?)
+    Ok(database.fill(
+        incoming,
+        declared,
+        &members.with_mixed(version).with_downgrade(downgrade),
+        &mut |_| {},
+    )?)
 }
 
 /// Returns the membership from the v2 store in the snapshot message, which is where etcd 3.5 keeps it reliably. Its

@@ -73,6 +73,7 @@ fn loop_with_id(
         election_ticks: 10,
         heartbeat_ticks: 1,
         pre_vote: true,
+        avoids_leading: false,
         applied: BEGINNING.index,
         members: members.clone(),
         seed: id.0,

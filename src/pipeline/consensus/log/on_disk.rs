@@ -110,7 +110,7 @@ impl RaftLog {
             self.entries.shrink_to(2 * self.entries.len());
         }
         let retention = retention.filter(|needed| needed.from < self.base.index);
-        self.wal.cut_retaining(through.min(self.base.index), retention)?;
+        self.wal.cut(through.min(self.base.index), retention)?;
         self.on_disk.oldest = retention.map(|needed| needed.from.max(self.oldest_available()));
         Ok(())
     }

@@ -45,11 +45,6 @@ impl RaftLog {
         index < self.base.index || bytes_left.is_none()
     }
 
-    /// Checks whether the WAL has recently refused an entry for lack of space.
-    pub fn is_full(&self) -> bool {
-        self.wal.is_full()
-    }
-
     /// Returns why the WAL is refusing entries, if it is. See `Wal::shortage`.
     pub(in super::super) fn shortage(&mut self) -> Option<Shortage> {
         self.wal.shortage()

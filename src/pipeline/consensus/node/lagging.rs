@@ -23,7 +23,6 @@ const NOTHING_NEEDED: LogIndex = LogIndex(u64::MAX);
 
 /// How much of the WAL a member retains on disk for lagging members.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct KeptLogLimit {
     max_bytes: u64,
     serves_absent_members: bool,

@@ -18,8 +18,8 @@ const MAX_LAG: u64 = 100;
 const FRESH_TICKS: u64 = 3;
 
 impl Node {
-    /// Enables `--avoid-leading`. The setting is not in `NodeOptions`, because library users construct that struct
-    /// field by field, and a new field would break them.
+    /// Enables `--avoid-leading` without a restart, so that a simulation can compare runs with and without it.
+    #[cfg(test)]
     pub(crate) fn avoid_leading(&mut self) {
         self.avoids_leading = true;
     }

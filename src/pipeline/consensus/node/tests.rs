@@ -46,6 +46,7 @@ fn node_of(disk: &MemoryDisk, members: Membership, options: WalOptions) -> Node 
         election_ticks: ELECTION_TICKS,
         heartbeat_ticks: 1,
         pre_vote: true,
+        avoids_leading: false,
         applied: BEGINNING.index,
         members,
         seed: 1,

@@ -33,7 +33,7 @@ fn only_persistent_wal_corruption_is_an_error() {
         (0..segment).try_for_each(|_| scrub.step(&store, &|| ())).expect("the damage is new");
         assert!(scrub.wal_damage.as_ref().is_some_and(|location| location.contains(&name)));
         if is_dropped {
-            wal.cut(LogIndex(9)).expect("cut");
+            wal.cut(LogIndex(9), None).expect("cut");
         }
         assert_eq!(scrub.step(&store, &|| ()).is_ok(), is_dropped);
     }
@@ -46,7 +46,7 @@ fn concurrent_writes_and_reused_segments_are_not_corruption() {
     let writer = std::thread::spawn(move || {
         for index in 1..300 {
             append(&mut wal, index);
-            wal.cut(LogIndex(index - 1)).expect("cut");
+            wal.cut(LogIndex(index - 1), None).expect("cut");
         }
     });
     while !writer.is_finished() {

@@ -35,7 +35,7 @@ fn revisions(hub: &mut Hub, responses: &mut mpsc::Receiver<Delivery>) -> Vec<i64
     let mut revisions = Vec::new();
     while let Ok(queued) = responses.try_recv() {
         for queued in queued.responses {
-            if let HubResponse::Events { events, .. } = queued.unshare().answer {
+            if let HubResponse::Events { events, .. } = queued.into_response() {
                 let pairs = events.iter().map(|event| event.decode().expect("an event").kv);
                 let pairs = pairs.map(|pair| pair.expect("each event has a pair").decode().expect("a pair"));
                 revisions.extend(pairs.map(|pair| pair.mod_revision));

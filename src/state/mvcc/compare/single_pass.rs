@@ -135,18 +135,12 @@ mod tests {
     use super::super::{CompareEvaluator, holds};
     use super::*;
     use crate::base::ids::Revision;
-    use crate::state::mvcc::RangeResult;
-    use crate::wire::etcdserverpb::RangeRequest;
     use crate::wire::etcdserverpb::compare::TargetUnion;
 
     /// A fake state: sorted pairs, and a count of the pairs read.
     struct Pairs(Vec<KeyValue>, Cell<usize>);
 
     impl Readable for Pairs {
-        fn range(&self, _: &RangeRequest) -> Result<RangeResult, Error> {
-            unreachable!("compares read pairs")
-        }
-
         fn pairs(&self, range: &KeyRange, _: bool) -> Result<Vec<KeyValue>, Error> {
             let KeyRange::Span(from, to) = range else { unreachable!("all compares have ranges") };
             let is_within =

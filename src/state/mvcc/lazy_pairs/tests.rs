@@ -5,7 +5,8 @@ use prost::Message;
 use super::*;
 use crate::base::ids::{FullRevision, LeaseId, LogPosition, Revision};
 use crate::state::mvcc::history::Version;
-use crate::state::mvcc::{Compaction, Keyspace, RangeOutput, TxnPath, range_response};
+use crate::state::mvcc::txn::response_of;
+use crate::state::mvcc::{Compaction, Keyspace, RangeOutput, TxnPath};
 use crate::storage::{MemoryStore, Store, StoreBatch};
 use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::response_op::Response;
@@ -46,7 +47,7 @@ fn everything(revision: i64) -> RangeRequest {
 }
 
 fn lazy(snapshot: &Snapshot, request: &RangeRequest) -> LazyPairs {
-    match snapshot.answer(request, &ResponseHeader::default()) {
+    match snapshot.respond(request, &ResponseHeader::default(), &mut |_| true) {
         Ok(RangeOutput::Lazy(_, lazy)) => *lazy,
         _ => panic!("the answer is not read in parts"),
     }
@@ -83,7 +84,12 @@ fn respond_to_txn(snapshot: &Snapshot, ranges: &[RangeRequest]) -> Result<RangeO
     let operation = |range| RequestOp { request: Some(Request::RequestRange(range)) };
     let txn =
         TxnRequest { success: ranges.iter().cloned().map(operation).collect(), ..TxnRequest::default() };
-    snapshot.answer_txn(&TxnPath::choose(snapshot, &txn)?, &ResponseHeader::default())
+    snapshot.respond_to_txn(
+        &TxnPath::choose(snapshot, &txn)?,
+        &ResponseHeader::default(),
+        &mut |_| true,
+        &|_| false,
+    )
 }
 
 #[tokio::test]
@@ -95,7 +101,7 @@ async fn lazy_response_has_all_pairs() {
     let snapshot = keyspace.reader().snapshot();
     for request in [everything(0), everything(before), RangeRequest { sort_order: 2, ..everything(0) }] {
         let expected = snapshot.range(&request).expect("found").pairs;
-        let output = snapshot.answer(&request, &ResponseHeader::default()).expect("found");
+        let output = snapshot.respond(&request, &ResponseHeader::default(), &mut |_| true).expect("found");
         assert!(received::<RangeResponse>(output).await.kvs == expected);
         let parts = parts(lazy(&snapshot, &request));
         assert!(parts.iter().all(|part| bytes(part) < PART_BYTES + 2 * VALUE_BYTES));
@@ -103,7 +109,8 @@ async fn lazy_response_has_all_pairs() {
     }
     let few = RangeRequest { limit: 10, ..everything(0) };
     let header = ResponseHeader { cluster_id: 7, ..ResponseHeader::default() };
-    let Ok(RangeOutput::Complete(Reply::Whole(message))) = snapshot.answer(&few, &header) else {
+    let Ok(RangeOutput::Complete(Reply::Whole(message))) = snapshot.respond(&few, &header, &mut |_| true)
+    else {
         panic!("it is not encoded")
     };
     let response = RangeResponse::decode(&message[PREFIX_BYTES..]).expect("a range response");
@@ -123,13 +130,13 @@ async fn chunked_response_has_all_pairs() {
     let snapshot = keyspace.reader().snapshot();
     let keys_only = RangeRequest { keys_only: true, ..everything(0) };
     for request in [everything(0), RangeRequest { sort_order: 2, ..everything(0) }] {
-        let output = snapshot.answer(&request, &ResponseHeader::default()).expect("found");
+        let output = snapshot.respond(&request, &ResponseHeader::default(), &mut |_| true).expect("found");
         assert!(matches!(output, RangeOutput::Complete(Reply::Streamed(_))));
         let response: RangeResponse = received(output).await;
         let expected = snapshot.range(&request).expect("found");
         assert_eq!((response.kvs, response.count), (expected.pairs, 200));
     }
-    let output = snapshot.answer(&keys_only, &ResponseHeader::default());
+    let output = snapshot.respond(&keys_only, &ResponseHeader::default(), &mut |_| true);
     assert!(matches!(output, Ok(RangeOutput::Complete(Reply::Whole(_)))));
 }
 
@@ -150,7 +157,7 @@ async fn ranges_of_a_transaction_share_one_stream() {
     for (ranges, is_lazy) in [(&ranges[..], true), (&ranges[1..], false)] {
         let output = respond_to_txn(&snapshot, ranges).expect("found");
         assert_eq!(matches!(output, RangeOutput::Lazy(..)), is_lazy);
-        let expected = ranges.iter().map(|range| range_response(&snapshot, range).expect("found"));
+        let expected = ranges.iter().map(|range| snapshot.range(range).map(response_of).expect("found"));
         let found = received::<TxnResponse>(output).await.responses.into_iter().map(|found| found.response);
         assert!(found.eq(expected.map(|range| Some(Response::ResponseRange(range)))));
     }
@@ -194,7 +201,7 @@ fn memory_decides_the_size_of_parts() {
     assert_eq!(part(&mut whole).len(), KEYS);
     for limit in [1, 2] {
         let page = RangeRequest { limit, ..everything(0) };
-        let response = snapshot.respond_within(&page, &ResponseHeader::default(), &mut |_| false);
+        let response = snapshot.respond(&page, &ResponseHeader::default(), &mut |_| false);
         let Ok(RangeOutput::Lazy(_, mut lazy)) = response else {
             panic!("the pairs were read without memory")
         };
@@ -216,7 +223,10 @@ fn a_compaction_waits_for_active_readers_only() {
     while keyspace.prune(100) {}
     publish(&store, &mut keyspace);
     // The old snapshot cannot be pinned after the compaction.
-    assert!(matches!(old.answer(&everything(0), &ResponseHeader::default()), Err(Error::Compacted)));
+    assert!(matches!(
+        old.respond(&everything(0), &ResponseHeader::default(), &mut |_| true),
+        Err(Error::Compacted)
+    ));
     let mut compaction = Compaction::begin(&reader);
     assert!(compaction.step(usize::MAX).expect("no storage error"), "the removal waits");
     let second = part(&mut reading).len();

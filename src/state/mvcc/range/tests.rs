@@ -5,8 +5,10 @@ use std::sync::Arc;
 use super::*;
 use crate::base::ids::LeaseId;
 use crate::state::mvcc::Keyspace;
+use crate::state::mvcc::ReadCost;
 use crate::storage::MemoryStore;
 use crate::wire::etcdserverpb::Compare;
+use crate::wire::etcdserverpb::TxnRequest;
 
 const KEYS: u16 = 1000;
 
@@ -64,7 +66,7 @@ fn estimate_includes_compares() {
     let snapshot = deleted_keys().0.reader().snapshot();
     let compare = Compare { key: vec![0].into(), range_end: vec![0].into(), ..Compare::default() };
     let one = TxnRequest { compare: vec![compare.clone()], ..TxnRequest::default() };
-    assert!(snapshot.estimate_txn(&one) >= u64::from(KEYS));
+    assert!(ReadCost::for_txn(&snapshot, &one).keys >= u64::from(KEYS));
     let compare = vec![Compare { range_end: Bytes::new(), ..compare }; 3];
-    assert_eq!(snapshot.estimate_txn(&TxnRequest { compare, ..TxnRequest::default() }), 3);
+    assert_eq!(ReadCost::for_txn(&snapshot, &TxnRequest { compare, ..TxnRequest::default() }).keys, 3);
 }

@@ -1,98 +1,17 @@
 //! Tests of how reads access the store, and which threads they may block.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::AtomicBool;
 
 use super::*;
 use crate::base::ids::{LeaseId, LogPosition};
 use crate::state::mvcc::{ChangeKind, Compaction, KeyRange, Keyspace, Publication};
-use crate::storage::VisitPair;
-use crate::storage::{self, MemoryStore, StoreBatch, Table};
+use crate::storage::{MemoryStore, StoreBatch};
 use crate::wire::etcdserverpb::RangeRequest;
 
-/// A store that counts reads of single changes, and scans.
-#[derive(Default)]
-struct CountingStore {
-    store: MemoryStore,
-    reads: AtomicUsize,
-    scans: AtomicUsize,
-}
-
-impl Store for CountingStore {
-    fn applied(&self) -> LogPosition {
-        self.store.applied()
-    }
-
-    fn write(&self, batch: &StoreBatch) -> Result<(), storage::Error> {
-        self.store.write(batch)
-    }
-
-    fn flush(&self) -> Result<LogPosition, storage::Error> {
-        self.store.flush()
-    }
-
-    fn read(&self, at: FullRevision) -> Result<Option<StoredChange>, storage::Error> {
-        self.reads.fetch_add(1, Ordering::Relaxed);
-        self.store.read(at)
-    }
-
-    fn visit_ascending(
-        &self,
-        wanted: &[FullRevision],
-        fills_cache: bool,
-        found: &mut VisitPair<'_>,
-    ) -> Result<(), storage::Error> {
-        self.store.visit_ascending(wanted, fills_cache, found)
-    }
-
-    fn scan(
-        &self,
-        from: FullRevision,
-        to: FullRevision,
-        visit: &mut dyn FnMut(&StoredChange) -> ControlFlow<()>,
-    ) -> Result<(), storage::Error> {
-        self.scans.fetch_add(1, Ordering::Relaxed);
-        self.store.scan(from, to, visit)
-    }
-
-    fn table(&self, table: Table) -> Result<Vec<(Bytes, Bytes)>, storage::Error> {
-        self.store.table(table)
-    }
-
-    fn retain(
-        &self,
-        from: FullRevision,
-        through: Revision,
-        limit: usize,
-        keep: &mut dyn FnMut(&StoredChange) -> bool,
-    ) -> Result<Option<FullRevision>, storage::Error> {
-        self.store.retain(from, through, limit, keep)
-    }
-
-    fn sizes(&self) -> Sizes {
-        self.store.sizes()
-    }
-
-    fn check_space(&self, bytes: u64) -> Result<(), storage::Error> {
-        self.store.check_space(bytes)
-    }
-
-    fn activate(&self) -> Result<(), storage::Error> {
-        self.store.activate()
-    }
-
-    fn discard(&self) {
-        self.store.discard();
-    }
-
-    fn defragment(&self, bytes: u64) -> Result<bool, storage::Error> {
-        self.store.defragment(bytes)
-    }
-}
-
-fn key_space() -> (Arc<CountingStore>, Keyspace) {
-    let store = Arc::new(CountingStore::default());
+fn key_space() -> (Arc<MemoryStore>, Keyspace) {
+    let store = Arc::new(MemoryStore::default());
     let keyspace = Keyspace::recover(store.clone()).expect("recovered").keyspace;
-    store.scans.store(0, Ordering::Relaxed);
+    store.take_read_counts();
     (store, keyspace)
 }
 
@@ -138,7 +57,7 @@ fn a_range_over_unpublished_puts_batches_its_reads() {
             pairs.iter().filter(|pair| pair.value == "newer").map(|pair| &pair.key[..]).collect();
         assert_eq!(newer, [&b"key-00001"[..], b"key-00500", b"new-1", b"new-2"]);
     }
-    assert_eq!(store.reads.load(Ordering::Relaxed), 0);
+    assert_eq!(store.take_read_counts().reads, 0);
 }
 
 /// Copying the whole write buffer under its lock would block `apply`.
@@ -162,7 +81,7 @@ fn the_write_buffer_is_read_in_parts() {
     let last = snapshot.changes(Revision(2), Revision(i64::MAX), &mut visit).expect("read");
     assert_eq!(last, keyspace.revision());
     assert!(seen.iter().eq(batches.iter().flat_map(|batch| &batch.stored).map(|change| &change.at)));
-    assert!(store.scans.load(Ordering::Relaxed) > 0, "the write buffer was copied at once");
+    assert!(store.take_read_counts().scans > 0, "the write buffer was copied at once");
 }
 
 /// A stand-in for a pair's bytes that records, when dropped, whether the write buffer is unlocked.

@@ -92,7 +92,6 @@ fn nothing_is_freed_after_startup_until_values_are_verified() {
         let (store, before) = (open(directory.path()), file_bytes(directory.path()));
         store.check_space(0).expect("there is space");
         assert!(!store.clean().expect("nothing is read"));
-        while store.free_deferred_space() {}
         while store.defragment(1 << 20).unwrap_or(false) {}
         assert_eq!((unreferenced.exists(), file_bytes(directory.path()) == before), (has_hole, has_hole));
     }
@@ -131,7 +130,9 @@ fn readers_find_values_that_move() {
                 let mut from = Some(FullRevision::default());
                 while let Some(next) = from {
                     from = store
-                        .retain(next, Revision(1000), 20, &mut |stored| stored.at.main.0 % 2 == 1)
+                        .remove(&Removal::of_all(next, Revision(1000), 20), &mut |stored| {
+                            stored.at.main.0 % 2 == 1
+                        })
                         .expect("done");
                 }
                 while store.defragment(1 << 20).expect("defragmented") {}

@@ -4,6 +4,7 @@ use prost::Message;
 
 use super::*;
 use crate::storage::OutlinedChange;
+use crate::storage::scan_chunk;
 use crate::wire::KeyValue;
 
 /// Creates changes with realistic key-value pairs. Some have a large value, and some have none.
@@ -50,7 +51,7 @@ fn open_and_visit(directory: &Path) -> Result<(DiskStore, Vec<Visited>, usize), 
         visited.push((change.at, KeyValue { value: Bytes::new(), ..pair }, change.pair_bytes));
     };
     let store = loop {
-        match DiskStore::open_after(directory, &SMALL, None, &mut visit) {
+        match DiskStore::open_unchanged(directory, &SMALL, None, &mut visit) {
             Err(Error::Locked { .. }) => std::thread::yield_now(),
             opened => break opened?,
         }
@@ -69,7 +70,7 @@ fn assert_visited(visited: &[Visited], all: &[StoredChange]) {
 fn verify(store: &DiskStore) -> Result<usize, Error> {
     let (mut next, mut parts) = (Some(FullRevision::default()), 0);
     while let Some(from) = next {
-        next = store.verify(from)?;
+        next = scan_chunk(store, from..FullRevision::start_of(Revision(i64::MAX)), &mut |_| {})?;
         parts += 1;
     }
     Ok(parts)
@@ -174,7 +175,7 @@ fn removed_pairs_leave_no_summaries() {
     let store = open(directory.path());
     let mut next = Some(FullRevision::default());
     while let Some(from) = next {
-        next = store.retain(from, Revision(200), 1000, &mut |_| false).expect("compacted");
+        next = store.remove(&Removal::of_all(from, Revision(200), 1000), &mut |_| false).expect("compacted");
     }
     let mut summaries = 0;
     let mut count = |_: &[u8], _: &[u8]| {

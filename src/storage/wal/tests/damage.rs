@@ -190,7 +190,7 @@ fn values_in_reused_files_are_not_records() {
         assert_eq!(wal.current().id, index);
         let (_, content) = open(&disk.copy()).unwrap_or_else(|error| panic!("segment {index}: {error}"));
         assert_eq!(content.entries.last().map(|last| last.index), Some(index));
-        wal.cut(LogIndex(index - 1)).expect("cut");
+        wal.cut(LogIndex(index - 1), None).expect("cut");
     }
     assert!(disk.list().expect("names").len() <= 2 + MAX_SPARES, "files were used again");
 }

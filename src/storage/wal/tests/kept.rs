@@ -14,7 +14,7 @@ fn kept_log(disk: &MemoryDisk, retention: Option<Retention>) -> Wal {
     for index in 1..=100 {
         wal.append(None, &[entry(index, 1, 300)]).expect("appended");
         wal.flush().expect("flushed");
-        wal.cut_retaining(LogIndex(index), retention).expect("cut");
+        wal.cut(LogIndex(index), retention).expect("cut");
     }
     wal
 }
@@ -60,7 +60,7 @@ proptest! {
                     commit = random.random_range(commit..=last);
                     let from = LogIndex(if random.random_ratio(1, 5) { random.random_range(0..=commit) } else { 0 });
                     let max_bytes = random.random_range(0..40) * SMALL.segment_bytes;
-                    wal.cut_retaining(LogIndex(commit), Some(Retention { from, max_bytes })).expect("cut");
+                    wal.cut(LogIndex(commit), Some(Retention { from, max_bytes })).expect("cut");
                 }
                 _ => {
                     let first = if random.random_ratio(1, 4) { random.random_range(commit..=last) } else { last } + 1;
@@ -91,7 +91,7 @@ fn startup_reads_no_kept_segment() {
     let reads = (1..=100).map(|index| wal.plan_read(LogIndex(index), LogIndex(100)).expect("it is kept"));
     let failed = reads.into_iter().find(|read| read.run().is_err()).expect("a read finds the damage");
     assert!(wal.drop_unreadable(&failed));
-    wal.cut_retaining(LogIndex(100), ALL).expect("cut");
+    wal.cut(LogIndex(100), ALL).expect("cut");
     assert_eq!(kept_names(&disk), names[4..]);
 }
 
@@ -119,5 +119,5 @@ fn kept_segments_are_removed_on_a_full_disk() {
     let before = wal.kept_bytes();
     disk.fail_at(0, Fault::Full);
     wal.reserve(1700).expect("a kept segment makes room");
-    assert!(wal.kept_bytes() < before && !wal.is_full());
+    assert!(wal.kept_bytes() < before && wal.shortage().is_none());
 }

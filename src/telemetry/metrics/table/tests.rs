@@ -1,6 +1,6 @@
 //! Generates docs/metrics.md from the table of metrics, and checks that the file is current.
 
-use super::{InternalMetrics, MetricTable, UNUSED};
+use super::{MetricTable, UNUSED};
 
 /// The name of a metric, its type in the table, its labels and its help text.
 pub(super) type MetricRow = (&'static str, &'static str, &'static [&'static str], &'static str);
@@ -39,7 +39,7 @@ These describe bbolt's pages, etcd's snapshot files and its v2 store, which Deck
 ";
 
 fn markdown() -> String {
-    let all = InternalMetrics::ROWS.iter().chain(MetricTable::ROWS);
+    let all = MetricTable::ROWS.iter();
     let mut decklog_rows: Vec<&MetricRow> = all.filter(|(name, ..)| name.starts_with("decklog_")).collect();
     decklog_rows.sort();
     let mut text = INTRODUCTION.to_owned();

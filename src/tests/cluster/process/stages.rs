@@ -79,7 +79,7 @@ impl Process {
         let new = entries.iter().filter(|entry| entry.position.index > self.applied().index);
         let new: Vec<_> = new.map(|entry| (entry.position, entry.data.clone())).collect();
         let mut all_outcomes = Vec::new();
-        let result = self.next_batch().apply(entries, &mut |_, outcome| all_outcomes.push(outcome.clone()));
+        let result = self.next_batch().apply(entries, &mut all_outcomes);
         result.expect("the entries are valid");
         for (position, data) in new {
             let commands = decode(position.index.0, &data).expect("the entry is valid").commands.len();

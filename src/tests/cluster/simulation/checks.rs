@@ -99,7 +99,6 @@ impl Simulation {
 
 fn revision_of(process: &Process, key: usize) -> i64 {
     let request = pb::RangeRequest { key: format!("key-{key}").into(), ..pb::RangeRequest::default() };
-    let response = crate::state::mvcc::range_response(&process.reader.snapshot(), &request)
-        .expect("no fault is injected here");
-    response.kvs.first().map_or(0, |pair| pair.decode().expect("the pair is valid").mod_revision)
+    let result = process.reader.snapshot().range(&request).expect("no fault is injected here");
+    result.pairs.first().map_or(0, |pair| pair.decode().expect("the pair is valid").mod_revision)
 }

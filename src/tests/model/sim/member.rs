@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 
 use crate::base::ids::{ClusterId, LeaseId, LogIndex, MemberId, Revision, Term};
 use crate::base::reply_queue::{Outbox, ReplyQueue};
-use crate::pipeline::apply::Applier;
+use crate::pipeline::apply::{Applier, Unobserved};
 use crate::pipeline::consensus::{
     ConsensusError, Message, Network, Node, NodeOptions, Progress, Proposal, RaftLog,
 };
@@ -144,7 +144,7 @@ impl Member {
                     more_is_queued: self.node.has_ready(),
                 };
                 apply_batch
-                    .apply(vec![entry], &mut |_, _| {})
+                    .apply(vec![entry], &mut Unobserved)
                     .unwrap_or_else(|error| panic!("apply failed: {error}"));
                 // Queue one store batch per entry, so that a crash can leave the store at any entry.
                 let work = mailbox.take_now();
@@ -289,6 +289,7 @@ fn node(disks: &Disks, store: &dyn Store) -> Result<Node, Box<dyn std::error::Er
         election_ticks: 10,
         heartbeat_ticks: 1,
         pre_vote: true,
+        avoids_leading: false,
         applied: applied.index,
         members: membership(),
         seed: 1,

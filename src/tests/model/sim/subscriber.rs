@@ -8,6 +8,7 @@ use std::task::{Context, Poll, Waker};
 
 use rand::RngExt;
 
+use crate::base::budget::Account;
 use crate::pipeline::watch::{
     ALL_WATCHERS, HubHandle, HubResponse, StreamRequests, StreamResponses, WatchCreate, WatchOptions,
 };
@@ -49,7 +50,7 @@ impl Subscriber {
         naive: &NaiveModel,
         mut random_create: impl FnMut(i64) -> WatchCreate,
     ) {
-        let stream = poll_ready(watches.open()).expect("the hub runs");
+        let stream = poll_ready(watches.open(Account::internal())).expect("the hub runs");
         for id in 1..=WATCHERS {
             let new = || Subscription { create: random_create(id), watcher: None };
             let subscription = self.subscriptions.entry(id).or_insert_with(new);
@@ -81,7 +82,7 @@ impl Subscriber {
                 return count;
             };
             match responses.poll_next(&mut Context::from_waker(Waker::noop())) {
-                Poll::Ready(Some(queued)) => self.check_response(naive, queued.answer),
+                Poll::Ready(Some(queued)) => self.check_response(naive, queued.into_response()),
                 Poll::Ready(None) => self.stream = None,
                 Poll::Pending => return count,
             }

@@ -8,6 +8,7 @@ use std::task::{Context, Poll, Waker};
 use rand::RngExt;
 
 use super::watcher::{EventCounts, Watcher, key_of};
+use crate::base::budget::Account;
 use crate::pipeline::watch::{
     ALL_WATCHERS, HubHandle, HubResponse, StreamRequests, StreamResponses, WatchCreate, WatchOptions,
     WatchRefusal,
@@ -84,7 +85,7 @@ pub fn poll_now<T>(future: impl Future<Output = T>) -> Option<T> {
 
 impl Client {
     pub fn open(watches: &HubHandle) -> Option<Self> {
-        let (requests, responses) = poll_now(watches.open())?.expect("the hub runs");
+        let (requests, responses) = poll_now(watches.open(Account::internal()))?.expect("the hub runs");
         Some(Self {
             requests,
             responses: Some(responses),
@@ -148,7 +149,7 @@ impl Client {
             match responses.poll_next(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(Some(queued)) => {
                     counts.responses += 1;
-                    self.check_response(naive, queued.answer, counts);
+                    self.check_response(naive, queued.into_response(), counts);
                 }
                 Poll::Ready(None) => panic!("the hub ended a stream that is read"),
                 Poll::Pending => return,

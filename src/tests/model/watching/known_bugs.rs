@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::client::poll_now;
+use crate::base::budget::Account;
 use crate::pipeline::watch::{
     ALL_WATCHERS, HubHandle, HubInput, HubLimits, HubOptions, HubResponse, HubThread, StreamRequests,
     StreamResponses, WatchCreate, WatchOptions, connect,
@@ -39,8 +40,9 @@ impl TestHub {
     }
 
     fn open(&self) -> TestStream {
-        let (requests, responses) =
-            poll_now(self.watches.open()).expect("the hub's queue has space").expect("the hub runs");
+        let (requests, responses) = poll_now(self.watches.open(Account::internal()))
+            .expect("the hub's queue has space")
+            .expect("the hub runs");
         TestStream { requests, responses }
     }
 
@@ -82,7 +84,7 @@ impl TestStream {
         while let Poll::Ready(Some(queued)) =
             self.responses.poll_next(&mut Context::from_waker(Waker::noop()))
         {
-            match queued.answer {
+            match queued.into_response() {
                 HubResponse::Created { id, .. } => read.push(format!("c{id}")),
                 HubResponse::Compacted { id, compacted } => read.push(format!("x{id} at {compacted}")),
                 HubResponse::Progress { id: ALL_WATCHERS, revision } => read.push(format!("p{revision}")),
@@ -227,7 +229,7 @@ fn every_watcher_of_a_stream_receives_progress() {
     let mut received = 0;
     while let Poll::Ready(Some(queued)) = stream.responses.poll_next(&mut Context::from_waker(Waker::noop()))
     {
-        assert!(matches!(queued.answer, HubResponse::Progress { .. }));
+        assert!(matches!(queued.into_response(), HubResponse::Progress { .. }));
         received += 1;
     }
     assert_eq!(received, 20);

@@ -144,7 +144,7 @@ impl Health {
             state.current_at = Some(newest.started);
             // A waiting process has not seen every saved write, so it must not silence the alert on this metric.
             if self.writing.get() == 1 {
-                self.writer_metrics.internal().backup_last_save.set(newest.time / 1_000_000);
+                self.writer_metrics.backup_last_save.set(newest.time / 1_000_000);
             }
         }
     }
@@ -184,7 +184,7 @@ impl Health {
             &self.writing,
             &shared.backup_failures,
             &shared.backup_gaps,
-            &shared.internal().backup_last_save,
+            &shared.backup_last_save,
             &shared.process_start,
         ];
         let families: Vec<_> = exported.iter().flat_map(|metric| metric.collect()).collect();

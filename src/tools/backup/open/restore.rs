@@ -19,9 +19,7 @@ pub(super) fn from_file(config: &Config, mut file: SnapshotFile) -> Result<Opene
     adapt_rows(&mut file.state.rows);
     let (mut progress, total) = (ByteProgress::new(PROGRESS_LABEL), file.state.pair_bytes());
     server::restore_temporary(config, |store, position, members| {
-        Ok(file
-            .state
-            .fill_with_progress(store, (position, members), &mut |done| progress.set(done, total))?)
+        Ok(file.state.fill(store, position, members, &mut |done| progress.set(done, total))?)
     })
 }
 

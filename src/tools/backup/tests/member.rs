@@ -17,7 +17,7 @@ use crate::cluster::backup_writer::{
     BackupHost, BackupState, BackupWriterParts, Error, MemberHost, MemberLineage, RecorderStart,
     SegmentWriter,
 };
-use crate::pipeline::apply::Applier;
+use crate::pipeline::apply::{Applier, Unobserved};
 use crate::pipeline::consensus::ConsensusError;
 use crate::state::ReplicatedState;
 use crate::state::snapshot::SnapshotSource;
@@ -155,7 +155,7 @@ impl Drop for SimMember {
 
 fn apply(applier: &mut Applier, entries: &[SimEntry]) {
     for (position, data) in entries {
-        applier.apply(*position, data, &mut |_, _| {}).expect("the entry is valid");
+        applier.apply(*position, data, &mut Unobserved).expect("the entry is valid");
         applier.publish();
     }
 }

@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
 
 use super::split_brain::FENCED;
 use super::{FAST, Hosts};

@@ -5,8 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 
 use super::split_brain::FENCED;
 use super::{FAST, Hosts};

@@ -3,8 +3,8 @@
 use std::fs;
 use std::process::Command;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
 
 use super::{FAST, Hosts};
 use crate::cluster::elections::is_interrupted;

@@ -4,8 +4,8 @@
 use std::fs;
 use std::process::Command;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
 
 use super::addresses_and_volumes::copy;
 use super::forced_recovery::has_saved;

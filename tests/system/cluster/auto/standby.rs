@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use decklog::wire::etcdserverpb::StatusRequest;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::StatusRequest;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 

@@ -4,8 +4,8 @@
 use std::fs;
 use std::net::TcpListener;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 use rand::Rng;
 
 use super::{Backup, GAPS, UNSAVED, put, s3, state_of};

@@ -1,11 +1,11 @@
 //! Tests that random restore points each restore exactly the state that the cluster had then. The cluster is under
 //! load, compacts, and loses leaders.
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::auth_client::AuthClient;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::request_op::Request;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::request_op::Request;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
@@ -138,7 +138,7 @@ pub async fn change_leases_and_users(channel: &Channel, random: &mut SmallRng) {
     }
     let (name, role) =
         (format!("user{}", random.random_range(0..3)), format!("role{}", random.random_range(0..3)));
-    let options = Some(decklog::wire::authpb::UserAddOptions { no_password: true });
+    let options = Some(decklog::internal::wire::authpb::UserAddOptions { no_password: true });
     if auth
         .user_add(pb::AuthUserAddRequest { name: name.clone(), options, ..Default::default() })
         .await

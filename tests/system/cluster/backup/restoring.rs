@@ -3,8 +3,8 @@
 use std::fs;
 use std::process::Command;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 
 use super::{Backup, KEY, fixture, now, pairs_at, put, s3, state_of};
 use crate::cluster::members::{Cluster, Options, channel};

@@ -1,7 +1,7 @@
 //! Tests of a standby that writes the backup. The standby is replaced, is ahead of voters that lost data, or was
 //! attached to etcd by an earlier release.
 
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::*;
 use crate::cluster::doctor::ctl;

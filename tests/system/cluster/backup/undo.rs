@@ -1,8 +1,8 @@
 //! Tests of `decklog restore --into`, which restores keys into a running cluster.
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
 use serde_json::json;
 
 use super::{Backup, put, state_of};

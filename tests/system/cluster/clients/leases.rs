@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use tonic::transport::Channel;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::watch_client::WatchClient;
-use decklog::wire::etcdserverpb::watch_request::RequestUnion;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::watch_client::WatchClient;
+use decklog::internal::wire::etcdserverpb::watch_request::RequestUnion;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::sync::mpsc;

@@ -6,11 +6,11 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, RangeRequest};
-use decklog::wire::v3lockpb::lock_client::LockClient;
-use decklog::wire::v3lockpb::{LockRequest, UnlockRequest};
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, RangeRequest};
+use decklog::internal::wire::v3lockpb::lock_client::LockClient;
+use decklog::internal::wire::v3lockpb::{LockRequest, UnlockRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::{JoinHandle, spawn_blocking};

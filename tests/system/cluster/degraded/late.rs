@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::v3lockpb::UnlockRequest;
-use decklog::wire::v3lockpb::lock_client::LockClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::v3lockpb::UnlockRequest;
+use decklog::internal::wire::v3lockpb::lock_client::LockClient;
 use tokio::time::timeout;
 use tonic::Status;
 

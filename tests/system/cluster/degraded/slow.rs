@@ -3,12 +3,12 @@
 
 use std::time::{Duration, Instant};
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::watch_client::WatchClient;
-use decklog::wire::etcdserverpb::watch_request::RequestUnion;
-use decklog::wire::v3electionpb::CampaignRequest;
-use decklog::wire::v3electionpb::election_client::ElectionClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::watch_client::WatchClient;
+use decklog::internal::wire::etcdserverpb::watch_request::RequestUnion;
+use decklog::internal::wire::v3electionpb::CampaignRequest;
+use decklog::internal::wire::v3electionpb::election_client::ElectionClient;
 use tokio::time::timeout;
 use tokio_stream::wrappers::IntervalStream;
 use tokio_stream::{StreamExt, once, pending};

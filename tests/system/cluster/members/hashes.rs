@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use decklog::wire::etcdserverpb::HashKvRequest;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::HashKvRequest;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::channel;
 use crate::support::until::wait_for;

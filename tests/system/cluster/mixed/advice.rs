@@ -1,9 +1,9 @@
 //! Tests that `decklog move` reports each obstacle to a migration before any member stops, and that its advice works.
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::downgrade_request::DowngradeAction;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::downgrade_request::DowngradeAction;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::{Mixed, decklog, etcd_3_5_or_skip};
 use crate::cluster::elections::STEADY;

@@ -1,8 +1,8 @@
 //! Tests that members and `decklog move` request a full hash from etcd only when necessary, because etcd applies no
 //! writes while it hashes its data.
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 
 use super::Mixed;
 use crate::cluster::members::channel;

@@ -1,11 +1,10 @@
 //! Tests of ranges with `keys_only` in a mixed cluster. Their responses include lease IDs in etcd 3.5 and 3.6, but not
 //! in 3.7.
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::request_op::Request;
-use decklog::wire::etcdserverpb::response_op::Response;
-use decklog::wire::{EncodedKeyValue, KeyValue};
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::request_op::Request;
+use decklog::internal::wire::etcdserverpb::response_op::Response;
+use decklog::internal::wire::{EncodedKeyValue, KeyValue, etcdserverpb as pb};
 
 use super::Mixed;
 use crate::cluster::leases::grant;

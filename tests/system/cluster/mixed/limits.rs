@@ -1,8 +1,8 @@
 //! Tests with etcd members that Decklog must not work with: an untested etcd version, and a member that was rolled back
 //! to etcd while the migration was being finalized.
 
-use decklog::wire::moving::SetMixedRequest;
-use decklog::wire::moving::move_client::MoveClient;
+use decklog::internal::wire::moving::SetMixedRequest;
+use decklog::internal::wire::moving::move_client::MoveClient;
 
 use super::{Mixed, decklog, etcd_3_5_or_skip, etcd_with_version};
 use crate::cluster::lost_store::put_several;

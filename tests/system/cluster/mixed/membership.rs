@@ -1,7 +1,7 @@
 //! Tests of membership changes in a mixed cluster, requested through etcd and Decklog members, and under etcd and
 //! Decklog leaders.
 
-use decklog::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb as pb;
 
 use super::{Mixed, decklog};
 use crate::cluster::elections::STEADY;

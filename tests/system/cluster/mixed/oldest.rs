@@ -1,7 +1,7 @@
 //! Tests with the oldest etcd that is supported in a mixed cluster. `tests/support/fetch.sh` installs it as
 //! `etcd-oldest`.
 
-use decklog::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb as pb;
 
 use super::round_trip::check_round_trip;
 use super::{Mixed, check_reads_and_leases, check_snapshots};

@@ -4,7 +4,7 @@
 use std::io::{self, Write};
 use std::net::TcpStream;
 
-use ::decklog::wire::etcdserverpb as pb;
+use ::decklog::internal::wire::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 use prost::encoding::encode_varint;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};

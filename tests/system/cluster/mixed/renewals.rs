@@ -1,7 +1,7 @@
 //! Tests of lease renewals that an etcd member forwards to a Decklog leader.
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
 
 use super::{Mixed, renew, renew_at};
 use crate::cluster::elections::STEADY;

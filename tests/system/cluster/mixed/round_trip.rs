@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use rand::SeedableRng;
@@ -125,7 +125,7 @@ async fn the_rolling_migration_in_the_manual_works() {
             }
             status = mixed.retry_move("status").await;
         }
-        assert_eq!(status.matches(decklog::version::DECKLOG_VERSION).count(), decklogs, "{status}");
+        assert_eq!(status.matches(decklog::internal::version::DECKLOG_VERSION).count(), decklogs, "{status}");
         println!("{round}: longest pause {:?}", std::mem::take(&mut *longest.lock()));
     }
     writer.abort();

@@ -2,10 +2,10 @@
 
 use std::io::Write;
 
-use decklog::wire::v3electionpb::election_client::ElectionClient;
-use decklog::wire::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest};
-use decklog::wire::v3lockpb::LockRequest;
-use decklog::wire::v3lockpb::lock_client::LockClient;
+use decklog::internal::wire::v3electionpb::election_client::ElectionClient;
+use decklog::internal::wire::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest};
+use decklog::internal::wire::v3lockpb::LockRequest;
+use decklog::internal::wire::v3lockpb::lock_client::LockClient;
 use futures_util::future::select_all;
 
 use super::super::members::{Cluster, Options, channel};

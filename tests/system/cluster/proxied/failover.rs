@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb as pb;
 use futures_util::future::join_all;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;

@@ -1,11 +1,11 @@
 //! Tests which processes may add themselves to a cluster that uses authentication.
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::auth_client::AuthClient;
-use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
-use decklog::wire::log::MemberChange;
-use decklog::wire::log::member_change::Kind as Change;
-use decklog::wire::peer::peer_client::PeerClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::internal::wire::log::MemberChange;
+use decklog::internal::wire::log::member_change::Kind as Change;
+use decklog::internal::wire::peer::peer_client::PeerClient;
 use tonic::Request;
 
 use super::{ctl, with_file};
@@ -57,7 +57,8 @@ async fn list_members(client_url: &str) -> pb::MemberListResponse {
 async fn request((client_url, peer_url): (&str, &str), change: Change) -> Result<(), String> {
     let header = list_members(client_url).await.header.expect("a header");
     let mut request = Request::new(MemberChange { kind: Some(change), ..MemberChange::default() });
-    let (cluster, to, release) = (header.cluster_id, header.member_id, decklog::version::RELEASE.into());
+    let (cluster, to, release) =
+        (header.cluster_id, header.member_id, decklog::internal::version::RELEASE.into());
     for (key, id) in
         [("decklog-cluster", cluster), ("decklog-from", 0), ("decklog-to", to), ("decklog-release", release)]
     {

@@ -8,9 +8,9 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use decklog::front::GATEWAY_PATHS;
-use decklog::net::{Dialer, Target, WireProtocol};
-use decklog::wire::{DESCRIPTORS, PREFIX_BYTES};
+use decklog::internal::api::GATEWAY_PATHS;
+use decklog::internal::net::{Dialer, Target, WireProtocol};
+use decklog::internal::wire::{DESCRIPTORS, PREFIX_BYTES};
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::handshake;
 use hyper_util::rt::TokioIo;

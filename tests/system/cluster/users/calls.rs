@@ -1,9 +1,8 @@
 //! Sample calls that exercise every permission check, with arguments that change little of the server's state.
 
 use bytes::Bytes;
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::health::HealthCheckRequest;
-use decklog::wire::{v3electionpb as election, v3lockpb as lock};
+use decklog::internal::wire::health::HealthCheckRequest;
+use decklog::internal::wire::{etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
 use pb::request_op::Request as Operation;
 use pb::watch_request::RequestUnion;
 use prost::Message;

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use decklog::wire::v3electionpb::election_client::ElectionClient;
-use decklog::wire::v3electionpb::{CampaignRequest, LeaderKey, ProclaimRequest};
-use decklog::wire::v3lockpb::LockRequest;
-use decklog::wire::v3lockpb::lock_client::LockClient;
+use decklog::internal::wire::v3electionpb::election_client::ElectionClient;
+use decklog::internal::wire::v3electionpb::{CampaignRequest, LeaderKey, ProclaimRequest};
+use decklog::internal::wire::v3lockpb::LockRequest;
+use decklog::internal::wire::v3lockpb::lock_client::LockClient;
 
 use super::*;
 use crate::support::server::Launch;

@@ -1,8 +1,8 @@
 //! Tests tokens at a lagging member. A new token is valid there immediately. A revoked token stays revoked, even while
 //! the lagging member still accepts it.
 
-use decklog::wire::v3lockpb::LockRequest;
-use decklog::wire::v3lockpb::lock_client::LockClient;
+use decklog::internal::wire::v3lockpb::LockRequest;
+use decklog::internal::wire::v3lockpb::lock_client::LockClient;
 use prost::Message;
 use tonic::Code;
 

@@ -1,7 +1,7 @@
 //! Tests that usage reports show a caller only the keys that it may read.
 
-use decklog::wire::usage::usage_client::UsageClient;
-use decklog::wire::usage::{LoadRequest, SpaceRequest};
+use decklog::internal::wire::usage::usage_client::UsageClient;
+use decklog::internal::wire::usage::{LoadRequest, SpaceRequest};
 use tonic::Code;
 
 use super::*;

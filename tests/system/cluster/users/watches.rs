@@ -1,8 +1,8 @@
 //! Tests that open watches follow changes of users, roles and the authentication status.
 
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::v3electionpb::LeaderRequest;
-use decklog::wire::v3electionpb::election_client::ElectionClient;
+use decklog::internal::wire::etcdserverpb as pb;
+use decklog::internal::wire::v3electionpb::LeaderRequest;
+use decklog::internal::wire::v3electionpb::election_client::ElectionClient;
 use futures_util::StreamExt;
 use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;

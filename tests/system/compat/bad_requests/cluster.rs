@@ -1,6 +1,6 @@
 //! Bad requests of the Cluster service.
 
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::{
     MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
 };
 use tonic::Code::{InvalidArgument, NotFound};

@@ -1,7 +1,7 @@
 //! Bad requests of the KV service.
 
-use decklog::wire::etcdserverpb::request_op::Request;
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::request_op::Request;
+use decklog::internal::wire::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp,
     TxnRequest,
 };

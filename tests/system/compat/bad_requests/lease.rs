@@ -1,6 +1,6 @@
 //! Bad requests of the Lease service.
 
-use decklog::wire::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
+use decklog::internal::wire::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use tonic::Code::{FailedPrecondition, NotFound, OutOfRange, Unimplemented};
 
 use super::{Call, Row};

@@ -1,7 +1,7 @@
 //! Bad requests of the Maintenance service. An alarm request with an unknown action is missing, because it crashes the
 //! members of etcd.
 
-use decklog::wire::etcdserverpb::{DowngradeRequest, HashKvRequest, MoveLeaderRequest};
+use decklog::internal::wire::etcdserverpb::{DowngradeRequest, HashKvRequest, MoveLeaderRequest};
 use tonic::Code::{FailedPrecondition, InvalidArgument, OutOfRange, Unknown};
 
 use super::{Call, Row};

@@ -4,11 +4,10 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use decklog::wire::EncodedKeyValue as Encoded;
-use decklog::wire::authpb::Permission;
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::request_op::Request as Operation;
+use decklog::internal::wire::authpb::Permission;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::request_op::Request as Operation;
+use decklog::internal::wire::{EncodedKeyValue as Encoded, etcdserverpb as pb};
 use prost::Message;
 use tonic::transport::Channel;
 use tonic::{Request, Status};

@@ -1,13 +1,12 @@
 //! The replicated state of a member, as clients can read it.
 
-use decklog::wire::KeyValue;
-use decklog::wire::authpb::Permission;
-use decklog::wire::etcdserverpb as pb;
-use decklog::wire::etcdserverpb::alarm_request::AlarmAction;
-use decklog::wire::etcdserverpb::auth_client::AuthClient;
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::authpb::Permission;
+use decklog::internal::wire::etcdserverpb::alarm_request::AlarmAction;
+use decklog::internal::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::{KeyValue, etcdserverpb as pb};
 use tonic::Status;
 use tonic::transport::Channel;
 

@@ -1,7 +1,9 @@
 //! Random Range, Put, DeleteRange and Compact requests. They have only known sort orders and targets: etcd 3.5 ignores
 //! an unknown order and crashes on an unknown target. `bad_requests` has both.
 
-use decklog::wire::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
+use decklog::internal::wire::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
+};
 
 use super::Generator;
 

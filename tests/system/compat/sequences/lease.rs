@@ -1,6 +1,6 @@
 //! Random lease requests. TTLs are much longer than an operation sequence, so no lease expires during one.
 
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
 

@@ -1,9 +1,9 @@
 //! Random Txn requests with all kinds of compares, nested transactions, duplicate keys, and too many or empty
 //! operations.
 
-use decklog::wire::etcdserverpb::compare::TargetUnion;
-use decklog::wire::etcdserverpb::request_op::Request;
-use decklog::wire::etcdserverpb::{Compare, RequestOp, TxnRequest};
+use decklog::internal::wire::etcdserverpb::compare::TargetUnion;
+use decklog::internal::wire::etcdserverpb::request_op::Request;
+use decklog::internal::wire::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
 use super::Generator;
 
@@ -70,8 +70,10 @@ impl Generator {
     fn txn_near_limit(&mut self) -> TxnRequest {
         let count = MAX_TXN_OPS + self.below(3) as usize - 1;
         let key = self.key();
-        let range =
-            Request::RequestRange(decklog::wire::etcdserverpb::RangeRequest { key, ..Default::default() });
+        let range = Request::RequestRange(decklog::internal::wire::etcdserverpb::RangeRequest {
+            key,
+            ..Default::default()
+        });
         let ops = |count: usize| vec![RequestOp { request: Some(range.clone()) }; count];
         let mut request = TxnRequest::default();
         match self.below(4) {

@@ -1,6 +1,6 @@
 //! Random watch requests. Unless it is canceled, a watch stays open until its operation sequence ends.
 
-use decklog::wire::etcdserverpb::WatchCreateRequest;
+use decklog::internal::wire::etcdserverpb::WatchCreateRequest;
 
 use super::{Generator, Step};
 

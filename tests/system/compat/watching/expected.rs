@@ -1,7 +1,7 @@
 //! The events that a watch must deliver.
 
-use decklog::wire::etcdserverpb::WatchCreateRequest;
-use decklog::wire::{Event, EventType, KeyValue};
+use decklog::internal::wire::etcdserverpb::WatchCreateRequest;
+use decklog::internal::wire::{Event, EventType, KeyValue};
 
 const NO_PUT: i32 = 0;
 const NO_DELETE: i32 = 1;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use decklog::wire::etcdserverpb::{WatchCreateRequest, WatchResponse};
-use decklog::wire::{EncodedEvent, Event};
+use decklog::internal::wire::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use decklog::internal::wire::{EncodedEvent, Event};
 use tonic::Status;
 
 use super::expected::{delivers, pair};

@@ -3,8 +3,8 @@
 
 use std::ffi::OsString;
 
-use decklog::config::flags::{self, FlagEffect};
-use decklog::config::{self, Invocation};
+use decklog::internal::config::{self, Invocation};
+use decklog::internal::flags::{self, FlagEffect};
 use serde_json::Value;
 
 use super::sample::Sample;
@@ -34,7 +34,7 @@ type Outcome = Result<(String, Vec<String>), String>;
 fn load(args: &[String], env: &[(String, String)]) -> Outcome {
     let args = args.iter().map(OsString::from).collect();
     let env: Vec<_> = env.iter().map(|(key, value)| (OsString::from(key), OsString::from(value))).collect();
-    match config::load(args, &env, &|_| false) {
+    match config::load(args, &env, config::DataDirs::EMPTY) {
         Ok(Invocation::Serve(mut config)) => {
             let warnings = std::mem::take(&mut config.warnings);
             Ok((format!("{config:?}"), warnings))

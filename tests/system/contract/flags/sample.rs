@@ -1,7 +1,7 @@
 //! Provides a non-default sample value for each flag, and the equivalent ways to set it. A flag's *companions* are the
 //! other flags that it needs.
 
-use decklog::config::flags::{Flag, Kind};
+use decklog::internal::flags::{Flag, Kind};
 use serde_json::{Value, json};
 
 /// A value for a flag, with the other flags that it needs.

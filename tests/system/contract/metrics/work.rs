@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use decklog::wire::etcdserverpb::request_op::Request as Operation;
-use decklog::wire::etcdserverpb::watch_client::WatchClient;
-use decklog::wire::etcdserverpb::watch_request::RequestUnion;
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
+use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::request_op::Request as Operation;
+use decklog::internal::wire::etcdserverpb::watch_client::WatchClient;
+use decklog::internal::wire::etcdserverpb::watch_request::RequestUnion;
+use decklog::internal::wire::etcdserverpb::{
     AlarmRequest, CompactionRequest, Compare, DefragmentRequest, DeleteRangeRequest, HashKvRequest,
     HashRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
     PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse,

@@ -6,7 +6,9 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
-use decklog::wire::etcdserverpb::{CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest};
+use decklog::internal::wire::etcdserverpb::{
+    CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest,
+};
 use rustix::fs::FallocateFlags;
 
 use super::{SmallDisk, Writer, wait_until_writable};

@@ -1,6 +1,8 @@
 //! Leases stay alive on a full disk.
 
-use decklog::wire::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest};
+use decklog::internal::wire::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest,
+};
 
 use super::{SmallDisk, Writer};
 use crate::crash::process::Member;

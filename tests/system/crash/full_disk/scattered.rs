@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb::request_op::Request;
-use decklog::wire::etcdserverpb::{
+use decklog::internal::wire::etcdserverpb::request_op::Request;
+use decklog::internal::wire::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
     RequestOp, TxnRequest,
 };

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use decklog::wire::etcdserverpb::{PutRequest, RangeRequest};
+use decklog::internal::wire::etcdserverpb::{PutRequest, RangeRequest};
 use rand::RngExt;
 use tonic::{Code, Status};
 

@@ -5,8 +5,8 @@
 use std::fs;
 use std::path::Path;
 
-use decklog::wire::etcdserverpb::DefragmentRequest;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::DefragmentRequest;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

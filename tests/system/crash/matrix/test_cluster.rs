@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
-use decklog::wire::etcdserverpb::StatusRequest;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::internal::wire::etcdserverpb::StatusRequest;
+use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use futures_util::future::join_all;
 use tempfile::TempDir;
 use tokio::time::timeout;
