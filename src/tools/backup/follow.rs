@@ -2,8 +2,23 @@
 //! reads. A process that runs this command is a *backup follower*. It has no data directory: the backup is its only
 //! state. `docs/internals/backup-follow.md` explains the rules.
 //!
-//! - `follower` is the main loop. For each `connection`, it finds the `head` of the backup, asks `resume` whether the
-//!   source still has that history, and then writes segments.
+//! `crate::backup` defines target, timeline, segment and full backup. This module also uses these terms:
+//!
+//! - The *head* is the newest segment of the source's newest timeline. The next segment is written after it.
+//! - A *feed* records the revisions of one watch in the buffer from which segments are written. Each new watch gets a
+//!   new feed.
+//! - A *gap* is a break in a timeline at which revisions may be missing. It is left when the follower cannot safely
+//!   continue from the head. Nothing after a gap can be restored until a new full backup exists.
+//! - A *barrier* is a linearizable read of the source's revision. Once a feed has reached that revision, it has every
+//!   write that was acknowledged before the read started. A watch alone cannot prove this, because a member without a
+//!   quorum keeps it open and sends nothing.
+//! - A watch's *backlog* is the revisions that the source has and the watch has yet to deliver. A *catch-up* requests
+//!   the backlog since the head.
+//!
+//! The main submodules are:
+//!
+//! - `follower` is the main loop. For each `connection`, it finds the `head`, asks `resume` whether the source still
+//!   has the saved history, and then writes segments.
 //! - `waiting` polls the backup while another process writes it.
 //! - `feed` records the revisions from a `watch`, with the TTLs of their `leases`.
 //! - `full_backup` turns a `download` of a snapshot into a full backup.
@@ -54,7 +69,7 @@ use connection::Connector;
 use error::Error;
 use health::Health;
 
-/// How long a shutdown waits for the last segment. Docker kills a container 10 s after SIGTERM.
+/// How long a shutdown waits for the last segment to be saved. Docker kills a container 10 s after SIGTERM.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -112,7 +127,8 @@ pub(crate) fn is_follower_variable(name: &str) -> bool {
 
 /// Runs the command until a startup check fails or a stop signal arrives.
 pub(super) fn run(flags: Flags) -> ExitCode {
-    // Other unknown variables cause only a warning, because Kubernetes sets some for a Service named `etcd-backup`.
+    // A misspelt name of the key file's variable would leave the backup unencrypted, so it is an error. Other unknown
+    // variables cause only a warning, because Kubernetes sets some for a Service named `etcd-backup`.
     let misspelt_key = variables::unknown(&variables::BACKUP)
         .into_iter()
         .find(|found| config::looks_like_backup_key(&found.name));
@@ -123,7 +139,7 @@ pub(super) fn run(flags: Flags) -> ExitCode {
     }
     process::use_small_pages();
     process::abort_on_panic(logging::print_exit_reason);
-    // Other threads use the runtime's timers until the process exits, and would panic if it were shut down.
+    // Leak the runtime, because other threads use its timers until the process exits, and would panic without it.
     let runtime =
         Builder::new_current_thread().enable_all().build().map(|runtime| Box::leak(Box::new(runtime)));
     match runtime.map_err(Error::System).and_then(|runtime| runtime.block_on(serve(flags))) {
@@ -200,8 +216,8 @@ fn check_flags(flags: Flags, health: Arc<Health>) -> Result<Context, Error> {
             "it contains {syntax}, and is not processed by a shell; give the plain path"
         )));
     }
-    // A member remembers that it has used a directory. This command cannot, so creating the directory could hide an
-    // unmounted volume behind a healthy backup on the local disk.
+    // A missing directory may mean that its volume is not mounted. Creating it would write a backup that looks healthy
+    // to the local disk. Unlike a member, this command cannot remember whether the directory existed before.
     if matches!(&location, BackupLocation::Directory(path) if matches!(path.try_exists(), Ok(false))) {
         return Err(invalid("the directory does not exist; create it, or mount its volume".to_owned()));
     }

@@ -1,5 +1,5 @@
-//! One connection to one member of the cluster that is being backed up. Unlike `EtcdClient`, it never fails over: a
-//! linearizable read proves that a watch is current only if both reach the same process, even behind a load balancer.
+//! One connection to one member of the source cluster. Unlike `EtcdClient`, it never fails over, because a barrier
+//! proves that a watch is current only if both reach the same member, even behind a load balancer.
 
 use std::error::Error as _;
 use std::sync::{Arc, OnceLock};
@@ -29,8 +29,8 @@ use crate::wire::RawCodec;
 use crate::wire::etcdserverpb::{HashKvRequest, RangeRequest, ResponseHeader, StatusRequest};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
-/// etcd sends a backlog in responses of 1,000 revisions, whatever their size. Without a limit, this process could run
-/// out of memory, and would request the same backlog again after each restart.
+/// The default of `--max-recv-bytes`. etcd sends a watch's backlog in responses of 1,000 revisions, whatever their
+/// size. Without a limit, this process could run out of memory, and would request the same backlog after each restart.
 const DEFAULT_MAX_RESPONSE_BYTES: i64 = 48 << 20;
 const MAX_VERSION_BYTES: usize = 4 << 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -55,15 +55,16 @@ pub(super) struct Connection {
     client: EtcdClient,
     /// Locked during a login, so that concurrent calls with an expired token cause only one password check.
     token: Mutex<Option<Token>>,
-    /// The cluster ID in the first response that this process received. Every later response must have the same ID.
+    /// The cluster ID in the first response that this process received. Every later response must have the same ID, so
+    /// that an endpoint of another cluster cannot add its writes to the backup.
     cluster: Arc<OnceLock<u64>>,
 }
 
-/// The result of a linearizable read: every write that was acknowledged before it started has at most this revision.
+/// The result of a linearizable read: every write that was acknowledged before the read started has at most `revision`.
 #[derive(Clone, Copy)]
 pub(super) struct Barrier {
     pub revision: i64,
-    /// The member that has answered.
+    /// The ID of the member that served the read.
     member: u64,
     /// The uptime at which the read started.
     pub started: Duration,
@@ -152,8 +153,9 @@ impl Connection {
         Ok(Barrier { revision, member, started, time })
     }
 
-    /// Returns the cluster's raft index and term, which are at least those before `barrier`. Returns `None` if a proxy
-    /// has chosen another member than for `barrier`, because that member may lag.
+    /// Returns the member's raft index and term, which are at least those that the cluster had when `barrier` started.
+    /// Returns `None` if a proxy has routed this call to another member than the barrier. That member may lag, and its
+    /// lower index would be mistaken for a restore.
     pub async fn state_after(&self, barrier: Barrier) -> Result<Option<SourceState>, SourceError> {
         let status = self.call(StatusRequest {}).await?;
         self.check_cluster(status.header.as_ref())?;
@@ -172,8 +174,8 @@ impl Connection {
         Some(serde_json::from_slice::<Value>(response.body()).ok()?["etcdcluster"].as_str()?.to_owned())
     }
 
-    /// Fails if the user lacks the root role, which a snapshot needs. HashKV has the same permission check, and then
-    /// rejects a future revision without reading any data.
+    /// Fails if the user lacks the root role, which a snapshot needs. It tests this cheaply with HashKV, which has the
+    /// same permission check, and then rejects the requested future revision without reading any data.
     pub async fn check_root_role(&self) -> Result<(), SourceError> {
         match self.call(HashKvRequest { revision: i64::MAX }).await {
             Err(error @ SourceError::Denied(_)) => Err(error),
@@ -181,7 +183,8 @@ impl Connection {
         }
     }
 
-    /// Checks whether authentication is enabled, without AuthStatus. Only then is a login without a name denied.
+    /// Checks whether authentication is enabled, on clusters that may not support AuthStatus. It attempts a login with
+    /// an empty name, which is denied only if authentication is enabled.
     pub async fn has_authentication(&self) -> Result<bool, SourceError> {
         let attempt = async { login::log_in(&self.channel, "", "").await.map_err(SourceError::from) };
         match within(self.timeout, attempt).await {
@@ -206,7 +209,8 @@ impl Connection {
                             *current = self.log_in().await?;
                         }
                     }
-                    // Only transport errors have a source, and the connection does not recover from those.
+                    // Retry if the server itself reports `Unavailable`, as during an election. A status with an
+                    // underlying error is a transport failure, from which this connection never recovers.
                     Err(status) if status.code() == Code::Unavailable && status.source().is_none() => {}
                     Err(status) => return Err(status.into()),
                 }

@@ -1,5 +1,6 @@
 //! Downloads one snapshot to a temporary file. While a download runs, etcd cannot reuse freed pages, and a
-//! defragmentation waits for it with all writes blocked. A download is therefore cancelled at the first sign of harm.
+//! defragmentation waits for it with all writes blocked. A download is therefore cancelled if it takes too long, if the
+//! member stalls, or if the database approaches its quota.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use crate::tools::snapshot::{DigestCheck, SYNC_BYTES};
 use crate::tools::{temporary, terminal};
 use crate::wire::etcdserverpb::{SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse};
 
-/// A process that has not cancelled a download this long after its timeout counts as frozen.
+/// If a download over TLS still runs this long after its timeout, the process is assumed to be frozen, and is killed.
 const KILL_DELAY: Duration = Duration::from_secs(5);
 const QUEUED_CHUNKS: usize = 16;
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,7 +31,7 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// database for a defragmentation.
 const RESERVED_BYTES: u64 = 128 << 20;
 
-/// A download whose preconditions hold.
+/// A download that has passed the checks of `prepare`, and has not started yet.
 pub(super) struct Download {
     file: File,
     /// The size of the member's database before the download.
@@ -47,8 +48,9 @@ impl Download {
         })
     }
 
-    /// Returns the verified snapshot. The calling thread writes the file and draws the progress bar, both of which can
-    /// block indefinitely. The stream therefore runs on `runtime`, where it can still be cancelled.
+    /// Downloads the snapshot, verifies its digest, and returns the file. The calling thread writes the file and draws
+    /// the progress bar, both of which can block indefinitely. The stream therefore runs on `runtime`, where it can
+    /// still be cancelled before etcd's database grows too large.
     pub fn run(self, runtime: &Handle, feed: Arc<Feed>, timeout: Duration) -> Result<File, Error> {
         let Self { mut file, bytes } = self;
         let (sender, mut chunks) = mpsc::channel(QUEUED_CHUNKS);
@@ -92,14 +94,15 @@ async fn receive_unless_harmful(
         () = sleep(timeout) => Err(Error::SnapshotTimeout(timeout)),
     };
     match received {
-        // The server has the same deadline, and its error does not name the flag.
+        // The server enforces the same deadline and may report it first. Replace its error with one that names
+        // `--snapshot-timeout`.
         Err(Error::Source(_)) if started.elapsed() >= timeout => Err(Error::SnapshotTimeout(timeout)),
         received => received,
     }
 }
 
-/// Kills this process after `delay`, unless the returned value is dropped first. The timer has a thread of its own,
-/// because it cannot move between threads as a task may.
+/// Kills this process after `delay`, unless the returned value is dropped first. The kernel timer is held by a
+/// dedicated thread, because it cannot move between threads as an async task may.
 fn kill_unless_dropped(delay: Duration) -> Result<oneshot::Sender<()>, Error> {
     let (disarm, disarmed) = oneshot::channel();
     let wait = move || {
@@ -126,7 +129,8 @@ async fn receive(
     Ok(())
 }
 
-/// Fails before the database's growth can raise a NOSPACE alarm. Older etcd versions do not report their quota.
+/// Polls the member's status during a download, and fails if the database has grown to 90% of its quota, before it can
+/// raise a NOSPACE alarm. Older etcd versions do not report their quota, so they lack this protection.
 async fn watch_growth(connection: &Connection, initial_bytes: u64) -> Result<!, Error> {
     loop {
         sleep(STATUS_INTERVAL).await;

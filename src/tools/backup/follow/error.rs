@@ -111,7 +111,7 @@ pub(super) enum SourceError {
 }
 
 impl Error {
-    /// Formats an error that ends the process. The target's own errors do not say which setting to fix.
+    /// Formats an error that ends the process. Adds the setting to fix if the error comes from the backup target.
     pub fn with_startup_advice(&self) -> String {
         let text = self.to_string();
         let advice = match self {

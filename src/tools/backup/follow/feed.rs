@@ -1,8 +1,10 @@
-//! Feeds the backup writer's buffer from one watch, as `apply` does in a member. Each revision becomes one entry, whose
-//! index is a counter and whose term is 0. A linearizable read every second proves that the watch is current.
+//! The feed, which records the revisions of one watch in the backup writer's buffer, as `apply` does in a member. Each
+//! revision becomes one entry, whose index is a counter and whose term is 0. A barrier every second proves that the
+//! watch is current.
 //!
-//! Only the leader knows a lease's TTL, and it does not answer while it is being defragmented. The watch therefore never
-//! waits for a lookup. It records a guess with the put, and the true TTL follows in an entry of its own.
+//! Watch events include lease IDs but no TTLs. Only the source's leader knows a TTL, and it does not respond while it
+//! is being defragmented, so waiting for a lookup could stall the backup. The feed therefore records a guessed TTL with
+//! the put, and the true TTL in a later entry.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
@@ -27,16 +29,17 @@ use crate::storage::{Table, TableWrite};
 
 const BARRIER_INTERVAL: Duration = Duration::from_secs(1);
 const CONCURRENT_LOOKUPS: usize = 32;
-/// While this many lookups are waiting, further leases keep their guessed TTL until the next full backup.
+/// While this many TTL lookups are queued, further leases keep their guessed TTL until the next full backup.
 const MAX_WAITING_LOOKUPS: usize = 100_000;
 const LOOKUP_RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// How long a shutdown waits for the remaining lookups. The next process repeats those that were not answered.
+/// How long a shutdown waits for the remaining TTL lookups. The next process repeats those that did not finish.
 const LAST_LOOKUPS_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Feed {
     pub connection: Arc<Connection>,
-    /// Identifies the segments with this feed's entries. Each feed has its own, because an upload that arrives late may
-    /// hold an earlier feed's entries under the same indexes.
+    /// Identifies the segments that hold this feed's entries. Each feed has its own author, because an earlier feed's
+    /// upload may reach the target late, with other entries under the same indexes. Mistaking that segment for this
+    /// feed's would drop entries from the backup.
     pub author: SegmentAuthor,
     recorder: Arc<Recorder>,
     state: watch::Sender<State>,
@@ -47,17 +50,18 @@ struct State {
     /// The position and revision of the last recorded entry.
     position: LogPosition,
     revision: i64,
-    /// The keys of the lease rows that were recorded since a snapshot was requested, or `None` without such a request.
+    /// The keys of the lease rows that were recorded since `track_leases`. `None` unless a download is in progress.
     recent_leases: Option<HashSet<Bytes>>,
-    /// The leases whose TTL is being looked up or waits for that, oldest first.
+    /// The leases whose TTL lookup is running or queued, oldest first.
     lookups: VecDeque<LeaseId>,
     source: SourceState,
-    /// A closed feed records nothing, because the buffer may already belong to the next one.
+    /// Whether the feed has ended. It then records nothing, because its entries would mix with those of the next feed,
+    /// which uses the same buffer.
     is_closed: bool,
 }
 
 impl Feed {
-    /// Empties the buffer of `recorder`, and continues it after `start`.
+    /// Creates a feed whose first entry follows `start`. Empties the buffer of `recorder`.
     pub fn new(
         connection: Arc<Connection>,
         recorder: Arc<Recorder>,
@@ -130,7 +134,8 @@ impl Feed {
         }
     }
 
-    /// Returns whether the watch has yet to receive its initial backlog. If it ends meanwhile, that may be the cause.
+    /// Returns whether the feed has yet to reach its first barrier. If it ends in that state, loading the watch's
+    /// backlog may have overloaded the member.
     pub fn is_catching_up(&self) -> bool {
         self.is_catching_up.load(Ordering::Relaxed)
     }
@@ -144,8 +149,8 @@ impl Feed {
         }
     }
 
-    /// Starts noting which leases are recorded. Must be called before a snapshot is requested, and be followed by
-    /// `correct_rows`.
+    /// Starts tracking which leases are recorded, so that `correct_rows` does not replace them with a snapshot's older
+    /// state. Call it before requesting the snapshot, and always call `correct_rows` afterwards.
     pub fn track_leases(&self) {
         self.state.send_modify(|state| state.recent_leases = Some(HashSet::new()));
     }
@@ -209,7 +214,8 @@ impl Feed {
         }
     }
 
-    /// Keeps the raft index for segment headers current. An older index is still a valid lower bound.
+    /// Periodically reads the source's raft index for the segment headers, where it later helps to detect a restore. A
+    /// failed read is harmless, because an older index is still a valid lower bound.
     async fn track_raft_index(&self) -> ! {
         loop {
             sleep(SAVE_INTERVAL).await;
@@ -274,7 +280,8 @@ impl Feed {
                 self.is_catching_up.store(false, Ordering::Relaxed);
                 return Ok(barrier);
             }
-            // A burst of writes may briefly be in transit. A lasting backlog is one that etcd reads from its database.
+            // A large backlog is harmless while a burst of writes is in transit. If it lasts, etcd is reading it from
+            // its database, which blocks the cluster's writes, so give up the watch.
             if backlog > MAX_BACKLOG && uptime() >= barrier.started + BARRIER_INTERVAL {
                 return Err(SourceError::Backlog(backlog));
             }

@@ -1,5 +1,5 @@
-//! The main loop of `decklog backup follow`. Each connection starts from what the backup target holds, so a restart, a
-//! change of endpoint and a takeover from another process all take the same path.
+//! The main loop of `decklog backup follow`. Each connection starts by reading the head from the backup target, so a
+//! restart, a change of endpoint and a takeover from another process all run the same code.
 
 mod session;
 
@@ -33,20 +33,21 @@ struct Follower {
     host: Arc<ClientHost>,
     appender: SegmentAppender,
     full_backups: FullBackups,
-    /// The author of the last segment that this process wrote, or of the head that it found abandoned.
+    /// The author of the last segment that this process wrote, or of the head that it is taking over. A head by any
+    /// other author means that another process may be writing the backup.
     own_author: Option<SegmentAuthor>,
     /// Whether this process has written a segment since it last waited for another one.
     has_written: bool,
-    /// Until this process writes a segment or waits for another writer, a failure of the target is taken for a wrong
-    /// setting, and ends the process.
+    /// Whether this process has yet to write a segment or wait for another writer. Until then, a failure of the target
+    /// probably means a wrong setting, so it ends the process instead of being retried.
     is_starting: bool,
-    /// Whether the next watch may request the revisions since the head. If one attempt fails, the backup continues
-    /// after a gap: etcd loads the whole backlog into memory, so a retry could crash one member after another.
+    /// Whether the next watch may request the revisions since the head. After one failed attempt, the backup continues
+    /// with a gap: etcd loads the whole backlog into memory, so retries could crash one member after another.
     may_catch_up: bool,
     reconnect_pause: Duration,
 }
 
-/// A watch, and where in the backup its revisions belong.
+/// A newly opened watch, and the position in the backup at which its revisions will be saved.
 struct Resumption {
     continuation: Continuation,
     /// The restore point just before the watch's next revision.
@@ -91,7 +92,8 @@ impl Follower {
             archive: context.archive.clone(),
             retention: context.flags.backup_keep,
             cluster: ClusterId(cluster),
-            // A new timeline never claims to supersede another. An emptied etcd would become the default restore.
+            // Never mark a new timeline as superseding an older one. Otherwise, if the source lost its data, a restore
+            // would choose the empty timeline by default.
             lineage: MemberLineage::default(),
             host: host.clone(),
             metrics: context.health.writer_metrics.clone(),
@@ -115,7 +117,7 @@ impl Follower {
         }
     }
 
-    /// Writes the backup from one connection, for as long as that is possible.
+    /// Writes the backup from `connection` until an error or a shutdown interrupts it.
     fn follow(&mut self, connection: &Arc<Connection>) -> Result<!, Error> {
         let listing = self.wait_for_other_writer(connection)?;
         let resumption = self.resume(connection, listing)?;
@@ -140,7 +142,8 @@ impl Follower {
                 (Some(head), _) if self.must_wait_for(head) => head.clone(),
                 _ => return Ok(listing),
             };
-            // Leaving a recorded timeline is reported as a fault, but a member's timeline is never continued.
+            // Once the appender has recorded a head, it reports the start of another timeline as a fault. Do not record
+            // a member's head, because this command always starts a new timeline after one.
             if head.segment.is_by_follower() {
                 self.appender.record_head(&head.segment);
             }
@@ -155,20 +158,21 @@ impl Follower {
         }
     }
 
-    /// A starting process probably finds its predecessor's head. It opens a watch first and waits only before its first
-    /// segment, so that the backlog does not grow into a gap.
+    /// Checks whether to wait for the writer of `head` to stop before opening a watch. A starting process does not wait
+    /// for another backup follower here, because that is probably its stopped predecessor, and the backlog could
+    /// meanwhile grow too large to catch up on. It waits before its first segment instead.
     fn must_wait_for(&self, head: &Head) -> bool {
         !head.segment.is_by_follower() || (!self.is_starting && head.segment.header.author != self.own_author)
     }
 
-    /// Opens a watch, and decides whether it continues the head, follows a gap, or starts a timeline.
+    /// Opens a watch, and decides whether it continues the head directly, follows a gap, or starts a new timeline.
     fn resume(&mut self, connection: &Arc<Connection>, listing: Listing) -> Result<Resumption, Error> {
         let runtime = &self.context.runtime;
         let barrier = runtime.block_on(connection.barrier())?;
         let state = runtime.block_on(connection.state_after(barrier))?;
         let source = state.unwrap_or_default();
         let mut continuation = Continuation::NewTimeline { timeline: listing.next_timeline, ancestor: None };
-        // A member's entries have raft indexes and terms, which a client cannot continue.
+        // A member's timeline cannot be continued: its entries have raft indexes and terms, which a watch lacks.
         if let Some(head) = listing.head.filter(|head| head.segment.is_by_follower()) {
             self.appender.record_head(&head.segment);
             self.own_author = head.segment.header.author;
@@ -207,7 +211,8 @@ impl Follower {
         })
     }
 
-    /// Compares the backup up to `head` with the cluster, whose `state` was read after that segment.
+    /// Decides whether the source still has the history that the backup holds up to `head`. `state` must have been read
+    /// after `head`, or an outdated raft index could be mistaken for a restore.
     fn compare(
         &mut self,
         connection: &Arc<Connection>,
@@ -218,9 +223,11 @@ impl Follower {
         let saved = SavedHistory::read(archive, &head.segment)?;
         let current = runtime.block_on(connection.barrier())?.revision;
         let backlog = current.saturating_sub(head.segment.header.end.revision);
-        // Only a restore bumps the revision this far. It may be a drill, whose data must not extend this timeline.
+        // Only a restore raises the revision this far. The restored cluster may be a recovery test, whose writes must
+        // not enter the original's timeline.
         let is_bumped = backlog >= REVISION_STEP / 2;
-        // A restore also resets the raft index, which reveals a small bump unless the restored cluster has been busy.
+        // A restore also resets the raft index. That reveals a restore with a small revision bump, unless the restored
+        // cluster's index has already caught up with the saved one.
         let states = head.segment.header.source.zip(state);
         let is_reset = states.is_some_and(|(saved, state)| state.raft_index < saved.raft_index);
         let is_unchanged =
@@ -238,7 +245,8 @@ impl Follower {
         } else {
             self.may_catch_up = backlog == 0;
             match runtime.block_on(saved.compare(connection, current))? {
-                // An idle cluster whose last write was a deletion may have no event to compare, however long it runs.
+                // If an idle cluster's last write was a deletion, compaction may have left no event to compare. Accept
+                // an unchanged revision and raft term instead, or every reconnect would leave a gap.
                 Verdict::Gap(NOTHING_TO_COMPARE) if is_unchanged => Verdict::Same(Box::new(
                     runtime.block_on(KeyWatch::open(connection, current.saturating_add(1)))?,
                 )),
@@ -247,7 +255,7 @@ impl Follower {
         })
     }
 
-    /// Forgets the state of writing, because another process has continued the backup.
+    /// Gives up the role of writer and resets its state, because another process has continued the backup.
     fn resign(&mut self) {
         self.own_author = None;
         self.has_written = false;
@@ -257,7 +265,7 @@ impl Follower {
         self.report_progress();
     }
 
-    /// Notes that both the source and the target work, which ends the startup.
+    /// Records that both the source and the target work. The first call ends the startup, and notifies systemd.
     fn report_progress(&mut self) {
         self.reconnect_pause = MIN_RECONNECT_PAUSE;
         if std::mem::take(&mut self.is_starting) {

@@ -1,9 +1,9 @@
-//! Makes full backups from snapshots, in two steps that both run beside the change log:
+//! Makes full backups from snapshots of the source. Both steps run in the background, while segments are being saved:
 //!
 //! 1. Download a snapshot, and record the changes to leases, users and roles that the watch could not see.
 //! 2. Write the snapshot and the later segments as a full backup, and compare it with the change log.
 //!
-//! If the target fails in the second step, the snapshot is kept for the retry.
+//! If the target fails in the second step, the snapshot is kept, so that the retry needs no new download.
 
 mod changes;
 
@@ -28,9 +28,10 @@ use crate::storage::TableWrite;
 use crate::wire::etcdserverpb::RangeRequest;
 use changes::{LastSnapshot, RequestPause};
 
-/// How often the record of the last download is read while a full backup is due.
+/// The minimum interval between reads from the target of the last download's record, or of the last snapshot's outline.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// A download that never ends, because the process is killed, is assumed to have had this speed.
+/// The speed from which a download's duration is estimated in advance. If the process is killed during the download,
+/// that estimate determines the pause before the next one.
 const ASSUMED_BYTES_PER_MILLI: u64 = 50_000;
 /// A snapshot that could not be uploaded is discarded at this age, because its users and roles become outdated.
 const MAX_SNAPSHOT_AGE: Duration = Duration::from_secs(6 * 3600);
@@ -49,15 +50,16 @@ pub(super) struct FullBackups {
 
 enum Stage {
     Idle,
-    /// A download or an upload is running. It sends the snapshot if that then remains to be uploaded, or an error
-    /// that must end the process.
+    /// A download or an upload is running. The channel receives the snapshot if it still has to be uploaded, or an
+    /// error that must end the process. Otherwise it closes without a message.
     Busy(Receiver<Result<Box<Snapshot>, Error>>),
     Downloaded(Box<Snapshot>),
 }
 
 struct Snapshot {
     base: SnapshotBase,
-    /// The full backup from which the change log should lead to the same state, if there is one.
+    /// The previous full backup, if a usable one exists. Replaying the change log from it must produce the same state
+    /// as the new full backup.
     previous: Option<FullBackup>,
     record: DownloadRecord,
     downloaded_at: Instant,
@@ -77,10 +79,12 @@ impl FullBackups {
         }
     }
 
-    /// Starts comparing the cluster with the last snapshot, until `feed` is closed. `head` is the segment that it continues.
+    /// Starts a task that compares the cluster with the last snapshot until `feed` is closed. `head` is the segment
+    /// that the feed continues without a gap, if there is one.
     pub fn check_for_changes(&mut self, feed: &Arc<Feed>, head: Option<&Segment>) {
         self.context.health.old_users.set(head.is_some_and(Segment::has_old_users).into());
-        // A download of an earlier feed may still be running, but will be discarded.
+        // Use a new `LastSnapshot`, so that a download that an earlier feed left running cannot update it. That
+        // download's snapshot will be discarded.
         self.last_snapshot = LastSnapshot::default();
         self.context
             .runtime
@@ -111,7 +115,8 @@ impl FullBackups {
             }
         }
         if let Stage::Downloaded(snapshot) = &self.stage {
-            // The author differs after a reconnect, which may have lost the entry with the snapshot's row changes.
+            // Discard the snapshot after a gap or a reconnect, which changes the author. The entry with the snapshot's
+            // row corrections may have been lost, and the change log would then disagree with the full backup.
             let earlier = &snapshot.base.earlier.header;
             let is_unbroken = earlier.run == head.header.run && earlier.author == head.header.author;
             if !is_unbroken || snapshot.downloaded_at.elapsed() >= MAX_SNAPSHOT_AGE {
@@ -125,7 +130,8 @@ impl FullBackups {
         Ok(())
     }
 
-    /// Reads what an earlier feed has downloaded from the full backup before `head`.
+    /// Loads the last snapshot's outline from the newest full backup before `head`. Until the current feed has
+    /// downloaded a snapshot, nothing else shows which users and roles are saved.
     fn read_last_snapshot(&mut self, head: &Segment) -> Result<(), backup::Error> {
         if !matches!(self.stage, Stage::Idle)
             || self.monitor.lacks_full_backup()
@@ -138,7 +144,7 @@ impl FullBackups {
         if let Some(full_backup) = archive.full_backup_before(head)? {
             match archive.outline_of(&full_backup) {
                 Ok(outline) => self.last_snapshot.set_saved(outline, head),
-                // An audit finds the defect as well, and replaces the full backup.
+                // Ignore a damaged full backup here. The periodic audit finds the damage too, and causes a new one.
                 Err(error) => drop(error.into_defect()?),
             }
         }
@@ -175,7 +181,8 @@ impl FullBackups {
             return Ok(Some(last));
         }
         if self.logged_pause.replace(last.number) != Some(last.number) {
-            // Another process may have written the record, and with it the full backup that seems to be due.
+            // Another process may have made the last download, and already written the full backup that seems to be
+            // due. List the full backups again to find out.
             appender.maintenance.invalidate_inspection();
             tracing::info!(
                 seconds = pause.as_secs(),
@@ -296,9 +303,11 @@ impl Snapshot {
         let file = download.run(runtime, feed.clone(), flags.snapshot_timeout);
         let took = started.elapsed();
         record.time = records::now();
-        // A machine that was suspended for an hour must not go without a full backup for ten more.
+        // The pause before the next download is ten times this duration. Cap it, so that suspending the machine for an
+        // hour during a download does not delay the next one by ten hours.
         record.duration_millis = took.min(flags.snapshot_timeout).as_millis() as u64;
-        // The estimate in the earlier record still delays the next download, so this failure need not waste the file.
+        // Keep the snapshot even if this write fails. The record from before the download holds an estimated duration,
+        // which still delays the next download.
         if let Err(error) = archive.record_download(record) {
             tracing::warn!(%error, "cannot record the end of the snapshot download");
         }
@@ -307,7 +316,8 @@ impl Snapshot {
         Ok(file)
     }
 
-    /// Completes the work after this snapshot was written as `full_backup`.
+    /// Records that this snapshot was saved as `full_backup`. Then checks that the change log leads from the previous
+    /// full backup to the same state, which detects events that the watch has lost.
     fn finish(self, context: &Context, full_backup: &FullBackup) -> Result<(), backup::Error> {
         let Self { base: SnapshotBase { file, earlier }, previous, record, .. } = self;
         drop(file);
@@ -316,7 +326,8 @@ impl Snapshot {
         if let Err(error) = archive.record_download(&mut DownloadRecord { attempts: 0, ..record }) {
             tracing::warn!(%error, "cannot record that the snapshot was saved");
         }
-        // A request that arrived during the download may be for users or roles that the snapshot lacks, so renew it.
+        // A full backup that was requested during the download may be meant for users or roles that the snapshot lacks.
+        // Repeat the request, or the new full backup would count as fulfilling it.
         if archive
             .full_backup_requests(earlier.timeline)?
             .iter()
@@ -352,8 +363,9 @@ impl Snapshot {
     }
 }
 
-/// Checks that the endpoint shows a snapshot's `key`, last written at `written`, at the snapshot's `revision`. A proxy
-/// with a namespace strips its prefix from events but not from snapshots, so the backup would mix two sets of names.
+/// Checks that a key from the snapshot has the same name when it is read through `connection` at the snapshot's
+/// `revision`. `written` is the key's modification revision. A proxy with a namespace strips its prefix from watch
+/// events but not from snapshots, so the backup would mix two sets of names.
 async fn check_key_name(
     connection: &Connection,
     (key, written): (Bytes, i64),

@@ -1,4 +1,4 @@
-//! Finds the *head*, the newest segment that the backup has for the source cluster.
+//! Finds the head of the backup: the newest segment that the target has for the source cluster.
 
 use super::{Context, Error};
 use crate::backup::{self, Archive, ObjectDefect, Segment};
@@ -15,26 +15,28 @@ pub(super) struct Listing {
 
 #[derive(Clone)]
 pub(super) struct Head {
-    /// The last intact segment of a timeline, but with the number of the newest one.
+    /// The timeline's newest intact segment. If later ones are damaged, `number` is that of the newest of them, so that
+    /// the next segment gets an unused number.
     pub segment: Segment,
     /// Whether the timeline's newest segment is damaged, so that it can be continued only after a gap.
     pub is_damaged: bool,
 }
 
 impl Listing {
-    /// Finds the newest timeline of `cluster`.
+    /// Finds the head of the newest timeline of `cluster`.
     ///
     /// # Errors
-    /// `OtherBackup` if the target holds only other clusters, because a mistyped flag is then more likely than a
-    /// restore. `MissingKey` if new segments would expose encrypted data, or could not be restored with the old ones.
+    /// `OtherBackup` if the target holds only other clusters and `--accept-cluster` does not name this one, because a
+    /// mistyped flag is then more likely than a restore. `MissingKey` if this process lacks the backup's encryption
+    /// key: its segments would expose the data, or could not be restored together with the existing ones.
     pub fn read(context: &Context, cluster: u64) -> Result<Self, Error> {
         let archive = &context.archive;
         let mut next_timeline = 1;
         let mut other_cluster = None;
         for timeline in archive.timelines()?.into_iter().rev() {
             let last = archive.last_segment(timeline)?;
-            // Another process may be writing the first segment of an empty timeline. Both must compete for that
-            // segment, instead of starting two timelines.
+            // A timeline without objects may belong to a process that is writing its first segment. Reuse its number,
+            // so that both processes compete for that segment instead of starting two timelines.
             let is_used = last.is_some() || !archive.full_backup_numbers(timeline)?.is_empty();
             next_timeline = next_timeline.max(timeline + u64::from(is_used));
             let head = last.map_or(Ok(None), |last| Head::read(archive, timeline, last))?;
@@ -65,8 +67,8 @@ impl Listing {
 }
 
 impl Head {
-    /// Moves to the timeline's newest segment, and returns whether there was a newer one. In S3, probing names is much
-    /// cheaper than listing them.
+    /// Moves to the timeline's newest segment, and returns whether there was a newer one. It probes for the following
+    /// segment numbers, because in S3 that is much cheaper than a listing.
     pub fn advance(&mut self, archive: &Archive) -> Result<bool, backup::Error> {
         let Segment { timeline, number: mut newest, .. } = self.segment;
         while archive.has_segment(timeline, newest + 1)? {

@@ -1,6 +1,6 @@
-//! Reports whether the backup is current, through the log, `/readyz` and metrics. An open watch or a written segment
-//! proves nothing, because a partitioned member stays silent. The backup counts as current only up to the start of a
-//! linearizable read whose revision can be restored.
+//! Reports whether the backup is current, through the log, `/readyz` and metrics. An open watch or a new segment does
+//! not prove that, because a partitioned member keeps the watch open without sending events. The backup therefore
+//! counts as current only up to the start of the newest barrier whose revision can be restored.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,11 +23,11 @@ use crate::cluster::backup_writer::uptime;
 use crate::telemetry::metrics::{self, Metrics};
 use crate::tools::listener::Listener;
 
-/// The recovery point objective: the backup is stale if it is not known to include all writes of this age.
+/// The recovery point objective: the backup is stale unless it is known to include every write older than this.
 const MAX_AGE: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
-/// How many linearizable reads may wait for their revision to be saved. Beyond that, the oldest are dropped.
+/// How many barriers may wait for their revision to be saved. Beyond that, the oldest are dropped.
 const MAX_UNSAVED_BARRIERS: usize = 600;
 
 pub(super) struct Health {
@@ -47,7 +47,7 @@ struct State {
     unsaved: VecDeque<Barrier>,
     /// The newest revision that can be restored, if it is known.
     restorable: Option<i64>,
-    /// The uptime at the start of the newest linearizable read whose revision can be restored.
+    /// The uptime at the start of the newest barrier whose revision can be restored.
     current_at: Option<Duration>,
 }
 
@@ -99,7 +99,8 @@ impl Health {
         self.last_full_backup.set(full_backup.header.end.time / 1_000_000);
     }
 
-    /// Forgets all revisions after a reconnect. If the cluster was restored, its lower revisions would look saved.
+    /// Forgets all revisions after a reconnect. The cluster may have been restored to a lower revision meanwhile, and
+    /// its new writes would then appear to be saved already.
     pub fn forget_revisions(&self) {
         let state = &mut *self.state.lock();
         state.restorable = None;
@@ -142,7 +143,8 @@ impl Health {
             state.unsaved.iter().take_while(|barrier| Some(barrier.revision) <= state.restorable).count();
         if let Some(newest) = state.unsaved.drain(..saved).next_back() {
             state.current_at = Some(newest.started);
-            // A waiting process has not seen every saved write, so it must not silence the alert on this metric.
+            // Only the writer updates the time of the last save. A waiting process has not verified every saved write,
+            // so its metric could silence the alert for a stale backup.
             if self.writing.get() == 1 {
                 self.writer_metrics.backup_last_save.set(newest.time / 1_000_000);
             }

@@ -1,4 +1,4 @@
-//! Connects the backup writer, which was designed for members, to the current watch of `decklog backup follow`.
+//! Connects the backup writer, which normally runs inside a member, to the current feed of `decklog backup follow`.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -46,7 +46,8 @@ impl BackupHost for ClientHost {
 
     fn catch_up(&self) -> Result<u64, Error> {
         let feed = self.feed.lock().upgrade().ok_or(Error::WatchEnded)?;
-        // The feed makes the same read every second. If the failure lasts, the feed ends and reports it.
+        // Drop the cause of a failed barrier. The feed makes its own barrier every second, so if the failure lasts, the
+        // feed ends and reports it.
         self.runtime.block_on(feed.catch_up()).map(|_| feed.index()).or(Err(Error::WatchEnded))
     }
 
@@ -59,7 +60,7 @@ impl BackupHost for ClientHost {
         self.feed.lock().upgrade().map(|feed| SourceState { has_old_users, ..feed.source() })
     }
 
-    /// Without a data directory, the timeline and key ID last only as long as the process.
+    /// Returns `None`, because a backup follower has no data directory in which to keep the timeline and key ID.
     fn read_backup_state(&self) -> Option<BackupState> {
         None
     }

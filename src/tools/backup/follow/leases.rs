@@ -1,6 +1,7 @@
 //! Finds the TTLs of the leases that watched keys refer to. A watch shows neither grants nor revocations, and a client
-//! may reuse a revoked lease's ID with another TTL. But a revocation deletes the lease's keys, so a TTL stays valid for
-//! as long as one key, the lease's *witness*, remains attached.
+//! may reuse a revoked lease's ID with another TTL, so a cached TTL can become wrong. However, a revocation deletes the
+//! lease's keys. This module therefore tracks one key of each lease, its *witness*, and trusts the TTL only while that
+//! key remains attached.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -30,7 +31,7 @@ impl KnownLeases {
         new.map(|change| (change.stored.at.main, LeaseId(change.lease))).collect()
     }
 
-    /// Notes that `key` now has `lease`, which is 0 after a deletion. Returns whether that lease needs a lookup.
+    /// Records that `key` now has `lease`, which is 0 after a deletion. Returns whether that lease needs a lookup.
     fn is_new_after(&mut self, key: &[u8], lease: i64) -> bool {
         let key = self.hasher.hash_one(key);
         if let Some(&detached) = self.witnesses.get(&key).filter(|earlier| **earlier != lease) {

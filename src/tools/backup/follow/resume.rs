@@ -1,6 +1,7 @@
-//! Decides whether a new watch continues the history in the backup. A restored etcd can keep its cluster ID, accepts a
-//! watch at a future revision, and then delivers consecutive revisions of another history. Each watch therefore starts
-//! before the end of the backup, and must repeat the revisions that were saved there.
+//! Decides whether a new watch continues the history in the backup. A restored etcd can keep its cluster ID and accept
+//! a watch at a future revision, and then delivers consecutive revisions of another history. Saving those would mix two
+//! histories in one timeline. A new watch therefore starts before the end of the backup, and its first events must
+//! equal the saved ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -26,7 +27,7 @@ const EMPTY_REVISION: i64 = 1;
 pub(super) const NOTHING_TO_COMPARE: &str = "the cluster no longer has the last saved revisions";
 
 pub(super) enum Verdict {
-    /// The cluster has the saved history. The watch delivers the revision after the last saved one next.
+    /// The cluster has the saved history. The watch's next revision is the first one that is not saved.
     Same(Box<KeyWatch>),
     /// The cluster may have the saved history, but the backup can continue only after a gap, for this reason.
     Gap(&'static str),
@@ -38,7 +39,8 @@ pub(super) enum Verdict {
 pub(super) struct SavedHistory {
     end: i64,
     revisions: BTreeMap<i64, RevisionHashes>,
-    /// Whether the revisions have all their changes. Those from a full backup have only the puts of live keys.
+    /// Whether `revisions` has every change of each revision. If they were read from a full backup, it has only the
+    /// puts of keys that still existed.
     is_complete: bool,
 }
 
@@ -51,8 +53,8 @@ struct RevisionHashes {
 }
 
 impl SavedHistory {
-    /// Reads the revisions up to `head` from the change log, or from the full backup if the cluster has been idle
-    /// since. Defective objects only shorten the result.
+    /// Reads the last revisions up to `head` from the change log, or from the full backup if the cluster has been idle
+    /// since then. A damaged or missing object is not an error, but leaves fewer revisions to compare.
     pub fn read(archive: &Archive, head: &Segment) -> Result<Self, backup::Error> {
         let mut history =
             Self { end: head.header.end.revision, revisions: BTreeMap::new(), is_complete: true };
@@ -64,7 +66,8 @@ impl SavedHistory {
             history.add(
                 archive.last_part(&full_backup).or_else(|error| error.into_defect().map(|_| Bytes::new()))?,
             );
-            // A full backup has no deletions, and equal puts prove nothing about the revisions after them.
+            // A full backup holds no deletions, so it may lack the last saved revision. Compare nothing in that case:
+            // the earlier puts could match although the histories diverge after them.
             if !history.revisions.contains_key(&history.end) {
                 history.revisions.clear();
             }
@@ -78,7 +81,8 @@ impl SavedHistory {
         self
     }
 
-    /// Compares this history with that of the cluster, whose revision is `current` and not below the saved one.
+    /// Compares the saved revisions with the events that a new watch delivers for them. `current` is the cluster's
+    /// revision, which must not be below the last saved one.
     pub async fn compare(&self, connection: &Arc<Connection>, current: i64) -> Result<Verdict, SourceError> {
         let backlog = current.saturating_sub(self.end);
         if backlog > MAX_BACKLOG || self.median_bytes().saturating_mul(backlog as usize) > MAX_BACKLOG_BYTES {
@@ -92,7 +96,8 @@ impl SavedHistory {
             let watch = KeyWatch::open(connection, start).await?;
             match within(KeyWatch::max_silence(connection), self.compare_from(start, watch)).await {
                 Err(SourceError::Compacted(oldest)) if oldest > start => first = Some(oldest),
-                // If the only revision to compare is a compacted deletion, the watch has nothing to send.
+                // If the only revision to compare is a compacted deletion, the watch has nothing to send, so its
+                // silence is not a failure of the member.
                 Err(SourceError::Stalled(_)) if start == current => break,
                 verdict => return verdict,
             }

@@ -14,20 +14,20 @@ use super::{Context, Error};
 use crate::cluster::backup_writer::uptime;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A backup follower saves a segment every 3 s even without writes, so it counts as stopped after this long.
+/// A backup follower saves a segment every 3 s even when idle, so it counts as stopped after this long without one.
 pub(super) const FOLLOWER_STALL: Duration = Duration::from_secs(6);
-/// Members save a segment at least every minute, so they count as no longer writing the backup after this long.
+/// Members save a segment at least every minute, so they count as stopped after this long without one.
 const MEMBER_STALL: Duration = Duration::from_secs(75);
-/// A process that has claimed a catch-up counts as failed if it saves no segment for this long. A starting process waits
-/// for `FOLLOWER_STALL` before its first one.
+/// Another process's catch-up counts as failed if no segment appears for this long. This must exceed `FOLLOWER_STALL`,
+/// for which a starting process waits before its first segment, or a successful catch-up could end in a gap.
 const CATCH_UP_STALL: Duration = Duration::from_secs(15);
 /// How often the revisions in new segments are compared with the cluster.
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(15);
-/// A writer is *behind* once this many new segments have failed to reach a revision that the cluster had before them.
-/// One such segment is normal, because its upload may have started earlier.
+/// The writer is *behind* once this many of its new segments end below a revision that the cluster had reached before
+/// they appeared. One such segment is normal, because its upload may have started earlier.
 const MAX_MISSES: u32 = 2;
-/// How long a running writer may be behind, as after an outage of the target, before its timeline counts as another
-/// cluster's.
+/// A writer that stays behind for this long is assumed to follow another cluster. A shorter lag is normal after an
+/// outage of the target.
 const MAX_LAG: Duration = Duration::from_secs(60);
 
 pub(super) enum WaitOutcome {
@@ -37,8 +37,8 @@ pub(super) enum WaitOutcome {
     Foreign(u64),
 }
 
-/// Follows the segments after `head` until their writer stops or turns out to back up another history. This process is
-/// ready for as long as those segments are current.
+/// Polls for segments after `head` until their writer stops or turns out to back up another history. Meanwhile,
+/// `/readyz` of this process succeeds for as long as those segments are current.
 pub(super) fn wait(
     context: &Context,
     connection: &Arc<Connection>,
@@ -57,7 +57,7 @@ pub(super) fn wait(
         let stalled_for = advanced_at.elapsed();
         let has_advanced = head.advance(archive)?;
         let revision = head.segment.header.end.revision;
-        // The read starts after the segment was written, so the same history cannot have a lower revision.
+        // This barrier starts after the head was written, so a lower revision proves that the histories differ.
         let barrier = runtime.block_on(connection.barrier())?;
         if barrier.revision < revision {
             return Ok(foreign);
@@ -72,8 +72,8 @@ pub(super) fn wait(
         if lag.is_behind() && uptime() >= lag.awaited.started + MAX_LAG {
             return Ok(foreign);
         }
-        // A comparison makes etcd load all later revisions, so there must be few. On a busier cluster, the checks of the
-        // revision above reveal a clone.
+        // Comparing events makes etcd load every later revision into memory, so compare only if there are few. If the
+        // cluster is busier than that, the revision checks above reveal a clone.
         let is_recent = has_advanced && barrier.revision.saturating_sub(revision) <= SMALL_BACKLOG;
         if is_recent && revision > compared_revision && advanced_at >= next_comparison {
             let saved = SavedHistory::read(archive, &head.segment)?.after(compared_revision);
@@ -92,7 +92,9 @@ pub(super) fn wait(
     }
 }
 
-/// Claims the catch-up from `head`. If it is already claimed, waits for its result, and returns `false` if it has failed.
+/// Claims the one attempt to request the revisions after `head`, and returns `true` on success. Repeated attempts could
+/// exhaust the memory of several members. If the attempt is already claimed, waits for its segment, and returns `false`
+/// if none appears.
 ///
 /// # Errors
 /// `OtherWriter` if another process continues the backup meanwhile.
@@ -104,9 +106,9 @@ pub(super) fn claim_catch_up(context: &Context, head: &Head) -> Result<bool, Err
     expect_no_segment(context, head, CATCH_UP_STALL).map(|()| false)
 }
 
-/// Gives the writer of `head` a last chance before this process leaves a gap. That writer may have seemed stopped only
-/// because the target refused writes, and may hold all missing revisions in its buffer. The claim shows that the target
-/// accepts writes again.
+/// Waits for the writer of `head` to save another segment, before this process leaves a gap. That writer may have
+/// seemed stopped only because the target refused writes, and may hold all missing revisions in its buffer. The wait
+/// starts after a write to the target (the catch-up claim) has shown that it works again.
 ///
 /// # Errors
 /// `OtherWriter` if another process continues the backup meanwhile.
@@ -129,14 +131,14 @@ fn expect_no_segment(context: &Context, head: &Head, duration: Duration) -> Resu
 
 /// Tracks whether another process's segments keep up with this process's cluster.
 struct Lag {
-    /// A linearizable read whose revision the next segment should reach.
+    /// The barrier whose revision the writer's next segment should reach.
     awaited: Barrier,
-    /// The number of segments since that read that have not reached its revision.
+    /// The number of segments since `awaited` that have not reached its revision.
     misses: u32,
 }
 
 impl Lag {
-    /// Notes a new segment that ends at `revision`. `barrier` is the first linearizable read after it.
+    /// Records a new segment that ends at `revision`. `barrier` is the first barrier after that segment appeared.
     fn add_segment(&mut self, revision: i64, barrier: Barrier) {
         if revision >= self.awaited.revision {
             *self = Self { awaited: barrier, misses: 0 };

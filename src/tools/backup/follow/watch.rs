@@ -19,10 +19,11 @@ use crate::wire::etcdserverpb::watch_request::RequestUnion;
 use crate::wire::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::wire::{EncodedEvent, EventType, KeyValue};
 
-/// A watch never catches up on more revisions than this. etcd scans a watcher's whole backlog again for each 1,000
-/// revisions that it sends, and blocks writes meanwhile (etcd issue 22264).
+/// The largest backlog, in revisions, that a watch may catch up on. etcd scans a watcher's whole backlog again for each
+/// 1,000 revisions that it sends, and blocks writes meanwhile (etcd issue 22264).
 pub(super) const MAX_BACKLOG: i64 = 10_000;
-/// With etcd's default request limit, a backlog of this many revisions has at most 48 MiB of values.
+/// A backlog of up to this many revisions may be requested without claiming the catch-up in the target. With etcd's
+/// default request limit of 1.5 MiB, it has at most 48 MiB of values.
 pub(super) const SMALL_BACKLOG: i64 = 32;
 /// A batch takes no further responses once it has this many revisions.
 const BATCH_REVISIONS: usize = 1000;

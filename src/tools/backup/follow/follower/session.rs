@@ -1,5 +1,5 @@
-//! Writes the segments and full backups of one watch. The watch stays open while the target fails, so an outage leaves
-//! a gap only if it overflows the buffer.
+//! Writes the segments and full backups of one feed. The feed keeps running while the target is unavailable, so an
+//! outage leaves a gap only if the buffer overflows.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ struct Session<'a> {
     continuation: Continuation,
     /// The uptime at which the last successful save started. `None` before the first one.
     saved_at: Option<Duration>,
-    /// Whether the last save failed, in which case its segments may exist nevertheless.
+    /// Whether the last save failed. Its segments may exist nevertheless, for example if only a response was lost.
     is_in_doubt: bool,
 }
 
@@ -34,7 +34,8 @@ impl Follower {
         let context = self.context;
         let full_backup =
             continuation.head().map_or(Ok(None), |head| context.archive.full_backup_before(head))?;
-        // The listing can only show that a full backup is missing. This process may know that a listed one is damaged.
+        // Clear the monitor's flag if no full backup is listed, but never set it here: this process may already know
+        // that the listed one is damaged.
         if let Some(full_backup) = &full_backup {
             context.health.set_full_backup(full_backup);
         } else {
@@ -57,7 +58,8 @@ impl Follower {
         context.health.writing.set(0);
         feed.close();
         self.may_catch_up = !feed.is_catching_up();
-        // Keep other processes, too, from requesting a backlog that may have crashed this watch's member.
+        // If the feed ended before it caught up, its backlog may have crashed the member. Claim the catch-up in the
+        // target, so that other processes do not crash further members with the same request.
         if let Some(head) = continuation.previous().filter(|_| !self.may_catch_up)
             && let Err(error) = context.archive.claim_catch_up(head.timeline, head.number)
         {
@@ -72,8 +74,9 @@ impl Follower {
 impl Session<'_> {
     /// Returns `Ok` once the watch has ended or the process is stopping.
     fn run(&mut self) -> Result<(), Error> {
-        // Never displace a running writer. That would cancel its download, and if this process follows a clone of the
-        // cluster, the clone's writes would enter the original's timeline.
+        // The head's writer may still be running, so give it time to save its next segment first. Displacing it would
+        // cancel its snapshot download. Worse, if this process follows a clone of the cluster, the clone's writes would
+        // enter the original's timeline.
         if self.follower.is_starting && self.continuation.head().is_some() {
             self.follower.context.runtime.block_on(async { sleep(FOLLOWER_STALL).await });
         }
@@ -85,7 +88,8 @@ impl Session<'_> {
             }
             self.follower.appender.recorder.wait_for_entries(TICK);
         }
-        // The source may be lost for good, so save what has arrived. At shutdown, first fetch the remaining writes.
+        // Save the buffered entries, because the source may never come back. At shutdown, the watch is still open, so
+        // first wait for the remaining writes and lease TTLs.
         self.follower.context.runtime.block_on(self.feed.finish_lookups());
         let goal = self.follower.appender.confirmed_goal();
         if self.continuation.head().is_some() && (goal.is_ok() || self.feed.index() > self.saved_index()) {
@@ -104,7 +108,8 @@ impl Session<'_> {
     fn handle_failure(&mut self, error: Error) -> Result<(), Error> {
         let appender = &mut self.follower.appender;
         match error {
-            // The next save finds out who has created the segment, and the watch reports its own failures.
+            // Neither error needs handling here. If a segment already exists, the next save checks who created it. If
+            // the watch has ended, the feed reports why.
             Error::Target(backup::Error::Exists(_)) | Error::Source(SourceError::WatchEnded) => {}
             Error::OtherWriter | Error::RenamedKeys => return Err(error),
             Error::Writer(backup_writer::Error::HeadLost(_) | backup_writer::Error::BackupMissing) => {
@@ -114,7 +119,8 @@ impl Session<'_> {
             _ if self.follower.is_starting => return Err(error),
             _ => {
                 appender.monitor.report_failure("cannot write the backup; retrying", &error);
-                // After a longer pause, a waiting process would take over first, without the buffered writes.
+                // Retry within one save interval. After a longer pause, a waiting process would take over as soon as
+                // the target recovers, and the writes in this process's buffer could be lost.
                 let now = uptime();
                 appender.not_before = appender.not_before.clamp(now + RETRY_PAUSE, now + SAVE_INTERVAL);
             }
@@ -132,7 +138,8 @@ impl Session<'_> {
         if !needs_full_backup {
             return full_backups.request_after_change(&head);
         }
-        // Both steps of a full backup begin with a new segment, which proves that this process is still the writer.
+        // Save a segment before both the download and the upload of a full backup. That fails if another process has
+        // taken over, so a former writer cannot start a redundant download or upload.
         if full_backups.has_snapshot() {
             let head = self.save_current()?;
             self.follower.full_backups.upload(&mut self.follower.appender, &head)?;
@@ -158,7 +165,7 @@ impl Session<'_> {
             );
             return Ok(head);
         };
-        // Waiting processes expect segments as a sign of life, so empty ones are saved as often as others.
+        // Save empty segments as often as others, because waiting processes take over when no new segment appears.
         match appender.due_goal(uptime().saturating_sub(saved_at), SAVE_INTERVAL)? {
             Some(goal) => self.save(goal),
             None if self.is_in_doubt => self.save_current(),

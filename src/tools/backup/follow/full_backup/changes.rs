@@ -24,15 +24,17 @@ use crate::wire::etcdserverpb::{
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Some programs change users constantly, so the pause between two requests doubles up to this limit. It is reset after
-/// as long a time without a change.
+/// The longest pause between two requests for a full backup. Some programs change users constantly, which would cause
+/// constant downloads, so the pause doubles up to this limit. It is reset after this long without a change.
 const MAX_PAUSE: Duration = Duration::from_secs(3600);
 
-/// The last snapshot, if its content is known. Clones share it, and hold the lock only to read or replace it.
+/// The comparison of the cluster with the last snapshot, or `None` while that snapshot's content is unknown. Clones
+/// share the value, and hold the lock only to read or replace it.
 #[derive(Clone, Default)]
 pub(super) struct LastSnapshot(Arc<Mutex<Option<Arc<Comparison>>>>);
 
-/// A snapshot, and what has happened since. A check that began before a newer snapshot thus cannot affect that one.
+/// A snapshot's outline, and how the cluster has changed since. Each snapshot has its own, so that a slow check against
+/// an older snapshot cannot mark a newer one as outdated.
 struct Comparison {
     outline: SnapshotOutline,
     has_old_users: AtomicBool,
@@ -52,13 +54,13 @@ impl LastSnapshot {
         *self.0.lock() = Some(Arc::new(Comparison::new(outline)));
     }
 
-    /// Continues the comparison of an earlier feed, whose last result is in `head`.
+    /// Resumes the comparison with a snapshot that an earlier feed has saved. `head` holds the last result.
     pub fn set_saved(&self, outline: SnapshotOutline, head: &Segment) {
         let has_old_users = head.has_old_users().into();
         *self.0.lock() = Some(Arc::new(Comparison { has_old_users, ..Comparison::new(outline) }));
     }
 
-    /// Returns `None` while the snapshot is unknown.
+    /// Returns whether users, roles or authentication differ from the last snapshot, or `None` while that is unknown.
     pub fn has_old_users(&self) -> Option<bool> {
         self.get().map(|last| last.has_old_users.load(Ordering::Relaxed))
     }
@@ -114,7 +116,7 @@ impl Comparison {
 
     async fn check(&self, feed: &Feed) -> Result<(), SourceError> {
         let (connection, users) = (&feed.connection, &self.outline.users);
-        // An endpoint that serves its version over HTTP is a member, and not a gRPC proxy.
+        // Only a member serves its version over HTTP. Any other endpoint may be a gRPC proxy that renames keys.
         let cluster_version = connection.cluster_version().await;
         let has_first_key = self.outline.empty_at.is_some_and(|revision| feed.revision() > revision);
         self.needs_key_check.fetch_or(has_first_key && cluster_version.is_none(), Ordering::Relaxed);
@@ -124,8 +126,9 @@ impl Comparison {
         } else {
             let user_names = connection.call(AuthUserListRequest {}).await?.users;
             let role_names = connection.call(AuthRoleListRequest {}).await?.roles;
-            // Enabling authentication needs the user root. Other clusters are not asked, because the call fails on an
-            // open cluster, and etcd's alerts count that.
+            // Only a login attempt shows whether authentication was enabled since the snapshot. The attempt fails while
+            // authentication is disabled, and etcd's alerts count such failures. So try it only if the user root
+            // exists, without which authentication cannot be enabled.
             let may_be_enabled = !users.is_enabled() && users.user(ROOT).is_some();
             let was_enabled = may_be_enabled && connection.has_authentication().await?;
             !was_enabled
@@ -144,8 +147,8 @@ impl RequestPause {
         self.last_request.is_none_or(|at| now >= at + self.length)
     }
 
-    /// Starts the pause after a request. A change that had to wait is requested as soon as its pause ends, so the time
-    /// since then was quiet.
+    /// Starts the pause after a request for a full backup. A change during the previous pause would have caused a
+    /// request as soon as that pause ended, so the time since its end had no changes.
     pub fn restart(&mut self, now: Instant) {
         let was_quiet = self.last_request.is_none_or(|at| now >= at + self.length + MAX_PAUSE);
         self.length = if was_quiet { CHECK_INTERVAL } else { MAX_PAUSE.min(self.length * 2) };
