@@ -3,21 +3,22 @@
 //! [`embed::EmbeddedMember`] runs a real server inside your application or its tests:
 //!
 //! ```
-//! use std::io::{Write, read_to_string};
-//! use std::net::TcpStream;
-//!
 //! use decklog::embed::EmbeddedMember;
 //!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let directory = tempfile::tempdir()?;
 //! let member = EmbeddedMember::start(directory.path())?;
 //!
-//! // Give the endpoint to any client of etcd. This example only asks for the member's health.
-//! let mut connection = TcpStream::connect(member.endpoint().trim_start_matches("http://"))?;
-//! connection.write_all(b"GET /health HTTP/1.0\r\n\r\n")?;
-//! assert!(read_to_string(connection)?.contains(r#""health":"true""#));
+//! // Any etcd client works. This one is the `etcdrs` crate.
+//! let client = etcdrs::Client::new(member.endpoint())?;
+//! client.put("greeting").value("hello").await?;
+//! let response = client.get("greeting").await?;
+//! assert_eq!(response.record().expect("the key exists").value().as_ref(), b"hello");
 //!
 //! member.stop()?;
-//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! # Ok(())
+//! # }
 //! ```
 
 // The layers are listed from top to bottom, and each uses only those below it. The comment above each one keeps rustfmt

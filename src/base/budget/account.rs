@@ -104,8 +104,8 @@ impl Account {
         IS_REQUIRED.set(true);
     }
 
-    /// Returns the memory account in a request's HTTP extensions. An application that calls the library's services
-    /// directly sets none, and gets the unlimited internal account.
+    /// Returns the memory account in a request's HTTP extensions. A request without one gets the unlimited internal
+    /// account.
     pub(crate) fn of(extensions: &Extensions) -> &Self {
         extensions.get().unwrap_or_else(|| {
             debug_assert!(
