@@ -9,8 +9,11 @@ pub const DOWNGRADE_VERSION: &str = "3.6.0";
 /// The version of Decklog.
 pub const DECKLOG_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The compatibility level of this release. It is increased whenever the WAL or the store can contain something that
-/// earlier releases do not understand. Members exchange this number. The first releases send none, which counts as 0.
+/// earlier releases do not understand. Members exchange this number.
 pub const RELEASE: u32 = RELEASE_OF_SIZE;
+/// The lowest compatibility level of a peer. It equals `RELEASE`, so every peer can apply every entry. A release that
+/// raises `RELEASE` must not propose its new kind of entry until all members have sent the new level.
+pub(crate) const OLDEST_PEER_RELEASE: u32 = RELEASE_OF_SIZE;
 /// The compatibility level of the release that added users and downgrades.
 pub(crate) const RELEASE_OF_USERS: u32 = 1;
 /// The compatibility level of the release that added clusters of both etcd and Decklog members, and raft entries in

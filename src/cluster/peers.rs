@@ -22,7 +22,6 @@ mod lanes;
 mod link;
 mod outbound;
 mod queue;
-mod releases;
 mod removal;
 mod requests;
 mod restored;
@@ -110,8 +109,6 @@ struct Shared {
     /// The members that the data directory listed at startup. Provides the names of members that have not published
     /// theirs yet.
     stored_members: Vec<InitialMember>,
-    /// The Decklog release number of each member that has been in contact.
-    releases: Mutex<BTreeMap<MemberId, u32>>,
     /// The link to each peer. The consensus thread changes the map while services look up links, and the lock is held
     /// only for those operations.
     links: Mutex<BTreeMap<MemberId, Link>>,
@@ -165,7 +162,6 @@ impl Peers {
             tls,
             tables,
             stored_members: data_dir.remembered(),
-            releases: Mutex::default(),
             links: Mutex::default(),
             next_stream_id: AtomicU64::new(0),
             removed: watch::channel(false).0,
@@ -238,7 +234,6 @@ impl Peers {
     /// Drops the metrics and the recorded state of a peer that is gone. Must run on the links' thread. On another
     /// thread, the peer's link might still be updating its metrics.
     fn forget(&self, member: MemberId) {
-        self.0.releases.lock().remove(&member);
         self.withdraw_removal(member);
         let (local, peer) = (format!("{:x}", self.0.member.0), format!("{:x}", member.0));
         self.0.metrics.forget_peer(&local, &peer);

@@ -132,13 +132,7 @@ impl Du {
         {
             space = client.call(SpaceRequest { prefix: only.prefix.clone(), limit, overview: false }).await?;
         }
-        let quotas = match client.call(PrefixQuotasRequest { prefix: self.query.prefix(), limit }).await {
-            // Older releases have no prefix quotas.
-            Err(client::Error::Refused(status)) if status.code() == Code::Unimplemented => {
-                PrefixQuotasResponse::default()
-            }
-            quotas => quotas?,
-        };
+        let quotas = client.call(PrefixQuotasRequest { prefix: self.query.prefix(), limit }).await?;
         let text = || self.describe(&space) + &self.describe_quotas(&quotas);
         Ok(terminal::print(&self.query.output.render(text, || with_quotas(space_json(&space), &quotas))))
     }

@@ -19,19 +19,19 @@ mod clients;
 pub mod degraded;
 mod disk_stall;
 pub mod doctor;
+mod downgrade;
 pub mod elections;
 mod empty_data_dir;
 mod faults;
 mod force_new_cluster;
 mod full_disk;
 mod isolated_leader;
-mod joined;
 mod killed_leader;
 mod large_values;
 mod leadership;
 mod learners;
-mod leases;
-mod load;
+pub mod leases;
+pub mod load;
 mod lost_connection;
 mod lost_store;
 pub mod members;
@@ -98,7 +98,7 @@ async fn run_with_faults(seed: u64) {
 }
 
 /// Checks that all members accept writes and have equal data, and that the history is valid.
-async fn check_after_faults(cluster: &Cluster, load: Load, seed: u64) {
+pub async fn check_after_faults(cluster: &Cluster, load: Load, seed: u64) {
     load.wait_for_every_member().await;
     let history = load.finish(cluster).await;
     cluster.wait_until_equal().await;

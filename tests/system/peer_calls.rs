@@ -1,11 +1,10 @@
 //! Tests membership changes and other requests that arrive on the peer URL.
 
 use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
-use decklog::internal::wire::etcdserverpb::{
-    LeaseKeepAliveRequest, LeaseTimeToLiveRequest, Member, MemberListRequest,
-};
+use decklog::internal::wire::etcdserverpb::{LeaseTimeToLiveRequest, Member, MemberListRequest};
 use decklog::internal::wire::log::MemberChange;
 use decklog::internal::wire::log::member_change::Kind as Change;
+use decklog::internal::wire::peer::RenewLeasesRequest;
 use decklog::internal::wire::peer::peer_client::PeerClient;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -40,8 +39,13 @@ impl Caller {
 
     fn request<T>(&self, from: u64, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        for (key, id) in [("decklog-cluster", self.cluster), ("decklog-from", from), ("decklog-to", self.to)]
-        {
+        for (key, id) in [
+            ("decklog-cluster", self.cluster),
+            ("decklog-from", from),
+            ("decklog-to", self.to),
+            ("decklog-birth", 0),
+            ("decklog-release", decklog::internal::version::RELEASE.into()),
+        ] {
             request.metadata_mut().insert(key, format!("{id:x}").parse().expect("digits"));
         }
         request
@@ -98,8 +102,8 @@ async fn callers_that_are_not_members_are_refused() {
         assert!(refusal.contains(error), "{change:?}: {refusal}");
     }
     for from in [0, 1] {
-        let renewal = caller.request(from, LeaseKeepAliveRequest { id: 1 });
-        assert_eq!(caller.peer.renew_lease(renewal).await.expect_err("refused").message(), unknown);
+        let renewal = caller.request(from, RenewLeasesRequest { ids: vec![1] });
+        assert_eq!(caller.peer.renew_leases(renewal).await.expect_err("refused").message(), unknown);
         let request = caller.request(from, LeaseTimeToLiveRequest { id: 1, keys: true });
         assert_eq!(caller.peer.lease_time_to_live(request).await.expect_err("refused").message(), unknown);
     }

@@ -30,8 +30,8 @@ use tonic::{Code, Request};
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::until;
 
-struct Release {
-    commit: &'static str,
+pub struct Release {
+    pub commit: &'static str,
     /// HashKV of the single member.
     single_member_hash: u32,
     /// The archive names of three-member clusters, each with its HashKV.
@@ -41,7 +41,8 @@ struct Release {
     has_backup: bool,
 }
 
-const RELEASES: [Release; 9] = [
+/// All releases, oldest first.
+pub const RELEASES: [Release; 9] = [
     Release {
         commit: "f862fe8",
         single_member_hash: 3_824_729_120,
@@ -153,7 +154,7 @@ impl Release {
     }
 }
 
-fn releases_since(commit: &str) -> &'static [Release] {
+pub fn releases_since(commit: &str) -> &'static [Release] {
     let releases: &[Release] = &RELEASES;
     &releases[releases.iter().position(|release| release.commit == commit).expect("it is listed")..]
 }

@@ -8,9 +8,7 @@ use super::context::client;
 use super::guard::{Guard, Rule};
 use super::header::Headers;
 use crate::base::budget::Account;
-use crate::base::version::RELEASE_OF_USERS;
 use crate::client_error::{ClientError, wrong_outcome};
-use crate::cluster::peers::Peers;
 use crate::state::auth::{Identity, PasswordError, Passwords, ROOT, UserDirectory};
 use crate::state::command::{AuthChange, Kind, Outcome};
 use crate::telemetry::phases::CallPhase;
@@ -26,7 +24,6 @@ pub struct AuthService {
     pub headers: Headers,
     pub guard: Guard,
     pub passwords: Passwords,
-    pub peers: Peers,
 }
 
 fn password_status(error: PasswordError) -> Status {
@@ -74,7 +71,6 @@ impl AuthService {
         let by = self.guard.identify(request.extensions()).await.map(|caller| caller.user).ok();
         let by = by.filter(|name| !name.is_empty());
         tracing::info!(rpc, by, user, role, client = client(request.extensions()), "administrative request");
-        self.peers.check_all_support(RELEASE_OF_USERS)?;
         self.guard.check_linearizable(Rule::Admin, request.extensions()).await?;
         if matches!(change, Change::Enable(_)) && !self.guard.auth.is_enabled() {
             super::migration::refuse_while_mixed(&self.guard.consensus, "auth enable")?;

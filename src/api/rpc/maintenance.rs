@@ -14,7 +14,7 @@ use super::move_leader::move_leader;
 use super::snapshot;
 use crate::base::ids::{MemberId, Revision};
 use crate::base::long_work;
-use crate::base::version::{CLUSTER_VERSION, DOWNGRADE_VERSION, RELEASE_OF_USERS, reported_version};
+use crate::base::version::{CLUSTER_VERSION, DOWNGRADE_VERSION, reported_version};
 use crate::client_error::{ClientError, UNKNOWN_METHOD, read_error_status, standby_diverged, wrong_outcome};
 use crate::cluster::peers::Peers;
 use crate::pipeline::consensus::Handle;
@@ -210,7 +210,6 @@ impl Maintenance for MaintenanceService {
             _ => {}
         }
         if action != DowngradeAction::Validate {
-            self.peers.check_all_support(RELEASE_OF_USERS)?;
             let (enabled, ver) = (target.is_some(), target.unwrap_or_default());
             let change = Kind::Downgrade(DowngradeInfoSetRequest { enabled, ver });
             self.consensus.propose(change.into()).await.map_err(ClientError::from)?;

@@ -7,7 +7,6 @@ use super::ClusterService;
 use super::context::log_administration;
 use super::migration::refuse_while_mixed;
 use crate::base::ids::Revision;
-use crate::base::version::RELEASE_OF_SIZE;
 use crate::client_error::ClientError;
 use crate::state::members::size::{self, SizeRefusal};
 use crate::telemetry::phases::CallPhase;
@@ -32,7 +31,6 @@ impl Size for ClusterService {
             return Ok(self.size_response(None, members.list()));
         }
         refuse_while_mixed(&self.consensus, "setting the cluster size")?;
-        self.leader.peers.check_remaining_support(RELEASE_OF_SIZE, |name| size::is_wanted(name, wanted))?;
         if let Some(new) = wanted.filter(|_| wanted != members.wanted_size()) {
             size::check(&members.list(), new).map_err(|refusal| match refusal {
                 SizeRefusal::Missing { .. } => Status::unavailable(format!("decklog: {refusal}")),

@@ -51,7 +51,7 @@ impl CorruptionChecks {
         let (comparison, has_earlier_release) = self.compare_tables(trigger, index, local).await;
         // If some members sent no checksums and no majority agrees, only log the difference. An alarm would halt an
         // upgrade halfway, and would not identify a member to replace. At startup, this exception applies only if a
-        // peer runs an older release, because a starting member can stop and wait instead of raising an alarm.
+        // peer runs 0.3.0, because a starting member can stop and wait instead of raising an alarm.
         let lacks_votes =
             has_earlier_release || trigger != CheckTrigger::Startup && !comparison.skipped.is_empty();
         if lacks_votes && comparison.result() == VoteResult::NoMajority {
@@ -69,7 +69,7 @@ impl CorruptionChecks {
     }
 
     /// Collects the peers' checksums of leases, users and roles as of entry `index`. The returned flag is true if a
-    /// peer runs an older release that has no such checksums.
+    /// peer runs 0.3.0, which has no such checksums. The handshake cannot tell that release from a supported one.
     async fn compare_tables(
         &self,
         trigger: CheckTrigger,

@@ -34,7 +34,7 @@ use super::queue::PushResult;
 use crate::base::ids::MemberId;
 use crate::base::version::{etcd_cannot_mix, etcd_cluster_version};
 use crate::cluster::leader::LastConfirmation;
-use crate::pipeline::consensus::{MessageType, adapt_for_etcd};
+use crate::pipeline::consensus::{Handle, MessageType, adapt_for_etcd};
 use crate::storage::EtcdVersions;
 use crate::storage::datadir::DataDir;
 use crate::wire::peer as pb;
@@ -96,6 +96,24 @@ impl Peers {
     /// Returns whether a member is connected and runs etcd.
     pub(crate) fn runs_etcd(&self, member: MemberId) -> bool {
         self.session(member).is_some()
+    }
+
+    /// Checks that all members except standbys (permanent learners) are connected, and that none runs etcd.
+    ///
+    /// # Errors
+    /// `FailedPrecondition`, with the member that fails the check and the remedy.
+    pub(crate) fn check_all_run_decklog(&self, consensus: &Handle) -> Result<(), Status> {
+        for member in self.0.tables.members.list().iter().filter(|member| member.id != self.0.member.0) {
+            let (id, name) = (MemberId(member.id), &member.name);
+            let why = match consensus.progress().connections.since(id) {
+                None if member.is_standby() => continue,
+                None => "is not connected: start it, or remove it",
+                Some(_) if self.runs_etcd(id) => "runs etcd: convert it first",
+                Some(_) => continue,
+            };
+            return Err(Status::failed_precondition(format!("decklog: member {:x} ({name}) {why}", id.0)));
+        }
+        Ok(())
     }
 
     /// Returns whether any peer may run etcd. A joining member assumes so until the leader's data tells it whether the

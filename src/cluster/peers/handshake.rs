@@ -10,6 +10,7 @@ use tonic::{Code, Status};
 use super::frames::{FrameReader, PREFACE, put_frame, write_all};
 use super::{Peers, foreign};
 use crate::base::ids::MemberId;
+use crate::base::version::OLDEST_PEER_RELEASE;
 use crate::net::{SharedStream, Target, WireProtocol};
 use crate::wire::peer as pb;
 
@@ -43,11 +44,23 @@ impl Peers {
             let ack = frames.next::<pb::Heard>(&stream).await;
             let release = ack.as_ref().map_or(0, |ack| ack.as_ref().map_or(0, |ack| ack.release));
             parse_ack(ack)?;
-            self.check_release(member, release)?;
+            check_release(release)?;
             Ok((stream, frames))
         };
         timeout(handshake_timeout, exchange).await.ok().transpose()
     }
+}
+
+/// Refuses a peer whose compatibility level is too low. It would skip the log entries that it does not understand, and
+/// its state would diverge. Both members log the message, so it does not say which of them is the old one.
+pub(super) fn check_release(release: u32) -> Result<(), Status> {
+    if release >= OLDEST_PEER_RELEASE {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(
+        "one of the two members runs Decklog 0.2.0 or earlier: upgrade the cluster to 0.8.0 first, or stop all \
+         members and upgrade them at once",
+    ))
 }
 
 /// Converts the I/O error of a broken connection into an `Unavailable` status.

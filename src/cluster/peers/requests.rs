@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::{StreamExt, TryStreamExt, stream};
 use tonic::transport::Channel;
 use tonic::{Status, TimeoutExpired};
 
@@ -14,9 +13,7 @@ use crate::base::ids::{ClusterId, LeaseId, MemberId};
 use crate::net::Tls;
 use crate::state::command::MemberChange;
 use crate::storage::datadir::Incarnation;
-use crate::wire::etcdserverpb::{
-    LeaseKeepAliveRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, Member,
-};
+use crate::wire::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, Member};
 use crate::wire::log::member_change::Kind as Change;
 use crate::wire::peer as pb;
 use crate::wire::peer::peer_client::PeerClient;
@@ -25,9 +22,6 @@ use crate::wire::peer::peer_client::PeerClient;
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a requested membership change. It is longer than the leader's own wait for the outcome.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of concurrent renewal calls per client, if the leader runs an older release that renews only one
-/// lease per call.
-const MAX_SINGLE_RENEWALS: usize = 256;
 
 /// A cluster as one of its members knows it.
 #[derive(Clone, Debug, PartialEq)]
@@ -145,33 +139,18 @@ impl Peers {
         Ok(PeerClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
     }
 
-    /// Forwards a lease renewal to the leader. Returns the TTL in seconds, or 0 if the lease does not exist.
-    ///
-    /// # Errors
-    /// The status to return to the client.
-    pub async fn renew_lease(&self, leader: MemberId, id: LeaseId) -> Result<i64, Status> {
-        let request = self.request(leader, LeaseKeepAliveRequest { id: id.0 });
-        Ok(self.client(leader)?.renew_lease(request).await?.into_inner().ttl)
-    }
-
-    /// Forwards the renewals of several leases to the leader, in one call if the leader supports that. Returns each TTL
-    /// in seconds, or 0 for a lease that does not exist.
+    /// Forwards lease renewals to the leader. Returns each TTL in seconds, or 0 for a lease that does not exist.
     pub(crate) async fn renew_leases(&self, leader: MemberId, ids: &[LeaseId]) -> Result<Vec<i64>, Status> {
         if self.runs_etcd(leader) {
             return self.renew_at_etcd(leader, ids).await;
         }
         let request =
             self.request(leader, pb::RenewLeasesRequest { ids: ids.iter().map(|id| id.0).collect() });
-        match self.client(leader)?.renew_leases(request).await.map(|reply| reply.into_inner().ttls) {
-            Ok(ttls) if ttls.len() == ids.len() => Ok(ttls),
-            Ok(_) => Err(Status::internal("decklog: the leader did not respond for every lease")),
-            // The leader runs an older release without `RenewLeases`, so renew the leases individually.
-            Err(status) if status.code() == tonic::Code::Unimplemented => {
-                let renewals = stream::iter(ids.to_vec()).map(|id| self.renew_lease(leader, id));
-                renewals.buffered(MAX_SINGLE_RENEWALS).try_collect().await
-            }
-            Err(status) => Err(status),
+        let ttls = self.client(leader)?.renew_leases(request).await?.into_inner().ttls;
+        if ttls.len() != ids.len() {
+            return Err(Status::internal("decklog: the leader did not respond for every lease"));
         }
+        Ok(ttls)
     }
 
     /// Queries the leader for the remaining time of a lease.

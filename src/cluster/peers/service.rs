@@ -13,6 +13,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::batch::CheckedBatch;
+use super::handshake::check_release;
 use super::{
     CLUSTER, FROM, INCARNATION, JoinPolicy, LOST_DATA, MAX_CALL_BYTES, Peers, REFUSED_BY_LEARNER, REMOVED,
     SENDER_RELEASE, TO,
@@ -28,9 +29,7 @@ use crate::state::snapshot::Importer;
 use crate::storage::datadir::Incarnation;
 use crate::telemetry::audit::AuditedCall;
 use crate::telemetry::subject::CallSubject;
-use crate::wire::etcdserverpb::{
-    LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
-};
+use crate::wire::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
 use crate::wire::log::member_change::Kind as Change;
 use crate::wire::peer as pb;
 use crate::wire::peer::peer_server::{Peer, PeerServer};
@@ -116,7 +115,7 @@ impl PeerService {
         let caller = self.check_recipient(hello)?;
         // Check this before the caller's incarnation is recorded, so that it can be restored again and then accepted.
         self.peers.check_restored_checksum(hello)?;
-        self.peers.check_release(caller.id, hello.release)?;
+        check_release(hello.release)?;
         self.admit(caller).await?;
         Ok(caller)
     }
@@ -254,18 +253,13 @@ fn parse_hello(metadata: &MetadataMap) -> Result<pb::Hello, Status> {
         text.and_then(|text| u64::from_str_radix(text, 16).ok())
             .ok_or_else(|| Status::invalid_argument(format!("{key} is missing or is not an ID")))
     };
-    // Older Decklog releases send no incarnation (random ID of the data directory) and no release number. Both default
-    // to 0.
-    let [incarnation, release] =
-        [INCARNATION, SENDER_RELEASE].map(|key| if metadata.contains_key(key) { id(key) } else { Ok(0) });
-    let release = u32::try_from(release?).unwrap_or(u32::MAX);
     Ok(pb::Hello {
         cluster: id(CLUSTER)?,
         from: id(FROM)?,
         to: id(TO)?,
-        birth: incarnation?,
+        birth: id(INCARNATION)?,
         urls: Vec::new(),
-        release,
+        release: u32::try_from(id(SENDER_RELEASE)?).unwrap_or(u32::MAX),
         restored_checksum: None,
     })
 }
@@ -340,16 +334,6 @@ impl Peer for PeerService {
         let rejoins = from == 0 && matches!(change.kind, Some(Change::Remove(_)));
         let members = self.leader.change_members(MemberChange { rejoins, ..change }).await?;
         Ok(Response::new(pb::ChangeMembersReply { members }))
-    }
-
-    async fn renew_lease(
-        &self,
-        request: Request<LeaseKeepAliveRequest>,
-    ) -> Result<Response<LeaseKeepAliveResponse>, Status> {
-        self.check_member(request.metadata()).await?;
-        let id = request.into_inner().id;
-        let ttl = self.leader.renew_lease(LeaseId(id)).await?;
-        Ok(Response::new(LeaseKeepAliveResponse { header: None, id, ttl }))
     }
 
     async fn renew_leases(

@@ -1,7 +1,7 @@
 //! Lets members query each other's status, for the console's member table and for `background/stalled_loop`.
 //!
-//! This is a plain HTTP route, and not a method of the `Peer` gRPC service, because that service's trait is public API.
-//! It uses the same connection and metadata as gRPC calls.
+//! The status is a plain HTTP route, because members of 0.8.0 request and serve it there. It uses the same connection
+//! and metadata as gRPC calls.
 
 use std::future::poll_fn;
 use std::time::Duration;
@@ -42,9 +42,6 @@ impl Peers {
             let body = body.map_err(|error| error.to_string())?.to_bytes();
             match head.status {
                 StatusCode::OK => MemberStatus::decode(body).map_err(|error| error.to_string()),
-                StatusCode::NOT_FOUND => {
-                    Err("its version does not report status to other members".to_owned())
-                }
                 other => Err(format!("it responded with {other}")),
             }
         };

@@ -337,22 +337,15 @@ fn hello(cluster: ClusterId, from: MemberId, to: MemberId) -> pb::Hello {
     }
 }
 
-/// A member with a release that is too old would apply the entries that it understands and skip the others, so its
-/// state would diverge.
 #[tokio::test]
 async fn a_member_with_a_too_old_release_is_refused() {
     let rig = Rig::new();
-    let older = pb::Hello { release: 0, ..hello(CLUSTER, OTHER, LOCAL) };
-    let peers = &rig.service.peers;
-    let refused = peers.check_all_support(RELEASE).expect_err("the other member was not met yet");
-    assert!(refused.message().contains("member 2 () has not connected yet"), "{refused}");
-    rig.service.identify(&older).await.expect("nothing is new yet");
-    let refused = peers.check_all_support(RELEASE).expect_err("the other member does not");
-    assert!(refused.message().contains("member 2 () does not support this request"), "{refused}");
-    peers.0.tables.members.set_downgrade(Some("3.6.0".to_owned()));
-    let refused = rig.service.identify(&older).await.expect_err("its release is too old");
+    let of_release = |release| pb::Hello { release, ..hello(CLUSTER, OTHER, LOCAL) };
+    let refused = rig.service.identify(&of_release(2)).await.expect_err("its release is too old");
     assert_eq!(refused.code(), Code::FailedPrecondition);
-    rig.service.identify(&hello(CLUSTER, OTHER, LOCAL)).await.expect("its release is new enough");
+    for release in [3, RELEASE + 1] {
+        rig.service.identify(&of_release(release)).await.expect("its release is new enough");
+    }
 }
 
 #[tokio::test]

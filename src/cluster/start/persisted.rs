@@ -130,7 +130,7 @@ pub(crate) struct ConflictingCluster {
     /// When the local member had last seen a write, as of the time that the split brain made it stop serving.
     #[serde(rename = "own_written_at")]
     pub local_written_at: Option<u64>,
-    /// No rule reads `revision` or `is_foreign`, but release 0.4.0 cannot parse a report or `auto.json` without them.
+    /// No rule reads `revision` or `is_foreign`, but release 0.8.0 cannot parse a report or `auto.json` without them.
     pub revision: i64,
     pub is_foreign: bool,
 }

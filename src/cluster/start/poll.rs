@@ -227,9 +227,7 @@ async fn fetch_report(
     match response.status() {
         StatusCode::OK => serde_json::from_slice(response.body())
             .map_err(|error| format!("this is not the peer port of a member: {error}")),
-        StatusCode::NOT_FOUND if polled.via_service => {
-            Err("it runs etcd or an older Decklog version".to_owned())
-        }
+        StatusCode::NOT_FOUND if polled.via_service => Err("it runs etcd".to_owned()),
         StatusCode::NOT_FOUND => {
             let known = peers::ask_members(std::slice::from_ref(&polled.url), tls).await;
             Ok(report_from_member_list(&polled.url, known.map_err(|error| error.to_string())?))
@@ -238,8 +236,7 @@ async fn fetch_report(
     }
 }
 
-/// Builds a report for etcd or an earlier release. These respond only while they are members, and provide only their
-/// member list.
+/// Builds a report for etcd, which responds only while it is a member, and provides only its member list.
 fn report_from_member_list(url: &str, known: KnownCluster) -> MemberReport {
     let ids = |ids: Vec<MemberId>| ids.into_iter().map(|id| id.0).collect();
     let view = ClusterView {

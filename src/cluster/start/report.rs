@@ -160,7 +160,7 @@ pub(crate) struct ClusterView {
 pub(crate) enum Leadership {
     #[default]
     Absent,
-    /// etcd and earlier releases do not report whether they have a leader.
+    /// etcd does not report whether it has a leader.
     Unknown,
     /// A majority has confirmed this leader after the poll request arrived, so the view is current.
     Confirmed(u64),

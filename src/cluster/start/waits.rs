@@ -180,7 +180,7 @@ pub(crate) enum Wait {
     LostPersistedState(String),
     #[error(
         "{0}. This member may have lost votes, so it keeps its data until its peers have a leader and can replace \
-        it. Start them, and check their logs. If they run etcd or Decklog 0.2.0, {HOW_TO_WIPE}. {LAST_RESORT}"
+        it. Start them, and check their logs. If they run etcd, {HOW_TO_WIPE}. {LAST_RESORT}"
     )]
     DamagedWal(String),
     #[error(

@@ -87,13 +87,6 @@ impl Peer for FakePeer {
         Err(Status::unavailable("the answer is lost"))
     }
 
-    async fn renew_lease(
-        &self,
-        _request: Request<pb::LeaseKeepAliveRequest>,
-    ) -> Result<Response<pb::LeaseKeepAliveResponse>, Status> {
-        unexpected_call()
-    }
-
     async fn renew_leases(
         &self,
         _request: Request<wire::RenewLeasesRequest>,

@@ -10,15 +10,12 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-use tonic::Code;
+use tokio::time::sleep;
 
 use super::super::Error;
 use super::super::restore::RESTORED;
 use super::Stages;
 use crate::base::ids::LogPosition;
-use crate::base::version::RELEASE_OF_USERS;
-use crate::cluster::peers::Peers;
 use crate::config::{Config, NamedFile, read_password_file};
 use crate::pipeline::consensus::{ConsensusError, Handle};
 use crate::state::Tables;
@@ -28,9 +25,6 @@ use crate::storage::datadir::DataDirPaths;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::log::auth_change::Kind as Change;
 
-/// How long to wait for the other members to report which Decklog release they run. An unreachable member must not keep
-/// the cluster from serving.
-const RELEASES_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The state of users and roles from which the setup starts.
@@ -46,7 +40,6 @@ pub(super) struct RootSetup {
     paths: DataDirPaths,
     consensus: Handle,
     tables: Tables,
-    peers: Peers,
     passwords: Passwords,
 }
 
@@ -84,7 +77,6 @@ impl RootSetup {
             paths: DataDirPaths::of(&config.data_dir, None),
             consensus: stages.consensus.clone(),
             tables: stages.tables.clone(),
-            peers: stages.peers.clone(),
             passwords: stages.passwords.clone(),
         })
     }
@@ -119,7 +111,11 @@ impl RootSetup {
 
     async fn set_up(&self, origin: Origin) -> Result<(), Error> {
         let password = read(&self.file)?;
-        self.check_members().await?;
+        if self.tables.members.now().mixed().is_some() {
+            let cause = "authentication cannot be enabled while members may be running etcd; start without \
+                 this setting, and run decklog move finish first";
+            return Err(refusal(&self.file, cause));
+        }
         let hash = self.passwords.hash(password.clone()).await.map_err(|error| refusal(&self.file, error))?;
         while let Some(step) = next_step(&self.tables.auth.now(), origin, &hash) {
             // Only the leader deletes root. A second deletion could follow the step that adds root again, and would end
@@ -178,26 +174,6 @@ impl RootSetup {
             }
         }
         Ok(())
-    }
-
-    /// Checks that the other members run a release that can store users. A member with an older release that connects
-    /// later is rejected until it is upgraded.
-    async fn check_members(&self) -> Result<(), Error> {
-        if self.tables.members.now().mixed().is_some() {
-            let cause = "authentication cannot be enabled while members may be running etcd; start without \
-                 this setting, and run decklog move finish first";
-            return Err(refusal(&self.file, cause));
-        }
-        let deadline = Instant::now() + RELEASES_TIMEOUT;
-        loop {
-            match self.peers.check_all_support(RELEASE_OF_USERS) {
-                Err(old) if old.code() == Code::FailedPrecondition => {
-                    return Err(refusal(&self.file, old.message().trim_start_matches("decklog: ")));
-                }
-                Err(_unknown) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
-                _ => return Ok(()),
-            }
-        }
     }
 }
 

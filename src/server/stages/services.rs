@@ -207,12 +207,7 @@ impl Stages {
             lease,
             cluster,
             maintenance: self.maintenance(config, handles, (headers.clone(), guard.clone())),
-            auth: rpc::AuthService {
-                headers,
-                guard,
-                passwords: self.passwords.clone(),
-                peers: self.peers.clone(),
-            },
+            auth: rpc::AuthService { headers, guard, passwords: self.passwords.clone() },
             lock: rpc::LockService(queue.clone()),
             election: rpc::ElectionService(queue),
             health: rpc::HealthService,

@@ -12,8 +12,7 @@ use crate::wire::log::member_change::Kind as Change;
 use super::NO_MEMBER;
 
 /// A change of the cluster size is encoded as an update of the unused member ID 0, whose name is this prefix followed
-/// by the size. It cannot have its own kind of `MemberChange`, because adding a variant would break the library's
-/// public API.
+/// by the size. Stored WALs contain this encoding, so it must not change.
 const SIZE_PREFIX: &str = "size=";
 
 /// The leader's next step in shrinking the cluster to its wanted size.

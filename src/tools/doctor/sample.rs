@@ -213,14 +213,8 @@ async fn query_state(client: &EtcdClient, deadline: Instant) -> Result<MemberSta
     let read = limited().run_with_timeout(read(&limited())).await;
     state.read = read.map(|read| (state.members, state.status) = read).map_err(cause);
     if state.decklog_version.is_some() && state.read.is_ok() {
-        state.quotas = match limited()
-            .call(PrefixQuotasRequest { limit: MAX_QUOTAS, ..Default::default() })
-            .await
-        {
-            // Older releases have no prefix quotas.
-            Err(Error::Refused(status)) if status.code() == Code::Unimplemented => Some(Default::default()),
-            quotas => quotas.ok(),
-        };
+        let request = PrefixQuotasRequest { limit: MAX_QUOTAS, ..Default::default() };
+        state.quotas = limited().call(request).await.ok();
     }
     Ok(state)
 }

@@ -2,7 +2,6 @@
 //!
 //! In most tests, the *far* member has the flag and a high latency to the two *near* members.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use decklog::internal::wire::etcdserverpb::LeaseKeepAliveRequest;
@@ -13,7 +12,6 @@ use tonic::Status;
 use crate::cluster::leases::grant;
 use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};
 use crate::cluster::network::Link;
-use crate::cluster::releases::released_binary;
 use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
 use crate::support::peers::peer_or_skip;
@@ -107,10 +105,12 @@ async fn undo_move_leader(cluster: &Cluster) -> String {
     panic!("the far member logs no handover: {}", cluster.log(FAR));
 }
 
-async fn check_rolling_restart(near_binary: &Path) {
-    let mut cluster = Cluster::start_customized(3, Options::default(), |member, launch| match member {
-        FAR => launch.more_flags.push(FLAG.to_owned()),
-        _ => near_binary.clone_into(&mut launch.program),
+#[tokio::test]
+async fn a_near_member_leads_after_each_restart() {
+    let mut cluster = Cluster::start_customized(3, Options::default(), |member, launch| {
+        if member == FAR {
+            launch.more_flags.push(FLAG.to_owned());
+        }
     })
     .await;
     delay_far_member(&cluster);
@@ -128,19 +128,6 @@ async fn check_rolling_restart(near_binary: &Path) {
     }
     lease.check(&cluster).await;
     cluster.wait_until_equal().await;
-}
-
-#[tokio::test]
-async fn a_near_member_leads_after_each_restart() {
-    check_rolling_restart(decklog_program()).await;
-}
-
-/// A leader that runs release 0.6.0 ignores `--avoid-leading`, and may choose the far member as its successor.
-#[tokio::test]
-async fn beside_an_earlier_release_a_near_member_leads() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let Some(old_binary) = released_binary("3c17404", directory.path()) else { return };
-    check_rolling_restart(&old_binary).await;
 }
 
 #[tokio::test]

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 
 use crate::cluster::degraded::get;
 use crate::cluster::members::{Acknowledged, Cluster, Options};
-use crate::cluster::releases::released_binary;
 use crate::support::until::until;
 
 /// With this limit, 8 MiB of entries stay in memory.
@@ -22,8 +21,8 @@ fn kept_segments(cluster: &Cluster, member: usize) -> Vec<PathBuf> {
     files.flatten().map(|file| file.path()).filter(|path| path.extension() == Some("kept".as_ref())).collect()
 }
 
-/// Kills member 2, and writes until each member in `retaining` has WAL segments that only member 2 needs.
-async fn write_without_member_2(cluster: &mut Cluster, retaining: &[usize]) -> Acknowledged {
+/// Kills member 2, and writes until both other members have WAL segments that only member 2 needs.
+async fn write_without_member_2(cluster: &mut Cluster) -> Acknowledged {
     cluster.transfer_leadership_to(0).await;
     cluster.put_at(2, "before", "value").await;
     cluster.wait_until_equal().await;
@@ -33,15 +32,14 @@ async fn write_without_member_2(cluster: &mut Cluster, retaining: &[usize]) -> A
         let key = format!("key {number}");
         acknowledged.insert(key.clone(), cluster.put_at(0, key, vec![b'v'; 1 << 20]).await);
     }
-    until("segments are kept", async || retaining.iter().all(|member| has_kept_segments(cluster, *member)))
-        .await;
+    until("segments are kept", async || (0..2).all(|member| has_kept_segments(cluster, member))).await;
     acknowledged
 }
 
 #[tokio::test]
 async fn a_restarted_follower_sends_retained_entries_to_a_lagging_member() {
     let mut cluster = Cluster::start_with(3, Options::with_flags(&[LITTLE_MEMORY])).await;
-    let acknowledged = write_without_member_2(&mut cluster, &[0, 1]).await;
+    let acknowledged = write_without_member_2(&mut cluster).await;
     // After these restarts, only member 1 can lead, and it knows its retained segments only from their file names.
     cluster.kill(0);
     cluster.kill(1);
@@ -57,7 +55,7 @@ async fn a_restarted_follower_sends_retained_entries_to_a_lagging_member() {
 #[tokio::test]
 async fn kept_segments_may_be_deleted() {
     let mut cluster = Cluster::start_with(3, Options::with_flags(&[LITTLE_MEMORY])).await;
-    let acknowledged = write_without_member_2(&mut cluster, &[0, 1]).await;
+    let acknowledged = write_without_member_2(&mut cluster).await;
     for path in (0..2).flat_map(|member| kept_segments(&cluster, member)) {
         fs::remove_file(path).expect("the segment is kept");
     }
@@ -66,19 +64,4 @@ async fn kept_segments_may_be_deleted() {
         |member| get(&cluster, member, "/metrics").body.contains("decklog_log_kept_bytes 0\n");
     until("the deleted segments are forgotten", async || (0..2).all(keeps_nothing)).await;
     cluster.check(&acknowledged).await;
-}
-
-#[tokio::test]
-async fn catching_up_works_with_an_earlier_release() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let Some(released) = released_binary("db0c534", directory.path()) else { return };
-    for (old, retaining) in [(2, &[0, 1][..]), (0, &[])] {
-        let mut cluster = Cluster::start_with(3, Options::with_flags(&[LITTLE_MEMORY])).await;
-        cluster.replace_binary(old, &released).await;
-        let acknowledged = write_without_member_2(&mut cluster, retaining).await;
-        cluster.launch(2).await;
-        cluster.check(&acknowledged).await;
-        // A leader of the earlier release can send only the entries in its memory, so it may need a snapshot.
-        assert!(old == 0 || !cluster.log(2).contains(SNAPSHOT), "{}", cluster.log(2));
-    }
 }

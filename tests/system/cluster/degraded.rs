@@ -13,7 +13,6 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use crate::cluster::members::{Acknowledged, Cluster, Options, channel, retry_until_ok};
-use crate::cluster::releases::released_binary;
 use crate::support::bad_disk;
 use crate::support::http_client::{self, HttpResponse};
 use crate::support::libraries::library_or_skip;
@@ -128,18 +127,6 @@ async fn a_leader_with_a_full_wal_transfers_leadership() {
     assert_replaced(&small.cluster, WAL_FULL, ["log", "full"]).await;
     small.disks[0].free_space();
     small.cluster.check(&acknowledged).await;
-}
-
-#[tokio::test]
-async fn a_full_leader_transfers_leadership_to_an_earlier_release() {
-    let Some(mut small) = SmallDiskCluster::start("--data-dir", 1).await else { return };
-    let Some(released) = released_binary("db0c534", small.dir.path()) else { return };
-    for member in [1, 2] {
-        small.cluster.replace_binary(member, &released).await;
-    }
-    let acknowledged = small.fill(STORE_FULL).await;
-    assert_replaced(&small.cluster, STORE_FULL, ["store", "full"]).await;
-    small.cluster.check_members(&[1, 2], &acknowledged).await;
 }
 
 #[tokio::test]

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use crate::cluster::members::{Cluster, Options};
 use crate::cluster::membership::{add_member, list_members};
-use crate::cluster::releases::released_binary;
+use crate::cluster::releases::{previous_binary, released_binary};
 use crate::support::captured::{CapturedProcess, Output};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::decklog_program;
@@ -280,12 +280,9 @@ async fn a_hundred_runs_find_nothing_in_a_healthy_cluster() {
 async fn an_older_release_is_reported_and_unsupported_checks_are_skipped() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let Some(old) = released_binary("f7bf632", dir.path()) else { return };
+    let Some(previous) = previous_binary(dir.path()) else { return };
     let mut cluster = Cluster::start_with(3, Options { binary: old, ..Options::default() }).await;
     let url = cluster.urls()[0].clone();
-    cluster.replace_binary(0, decklog_program()).await;
+    cluster.replace_binary(0, &previous).await;
     finds(&url, &["warning version", "skipped"]).await.says("Decklog 0.3.0 (m1, m2)");
-    for member in [1, 2] {
-        cluster.replace_binary(member, decklog_program()).await;
-    }
-    finds(&url, &[]).await;
 }

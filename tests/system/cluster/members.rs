@@ -214,12 +214,11 @@ impl Cluster {
         self.launches[member] = Some(self.servers[member].take().expect("the member runs").kill());
     }
 
-    /// Kills a member and restarts it with another binary. Returns the previous binary.
-    pub async fn replace_binary(&mut self, member: usize, binary: &Path) -> PathBuf {
+    /// Kills a member and restarts it with another binary.
+    pub async fn replace_binary(&mut self, member: usize, binary: &Path) {
         self.kill(member);
-        let before = std::mem::replace(&mut self.launch_of_stopped(member).program, binary.to_owned());
+        binary.clone_into(&mut self.launch_of_stopped(member).program);
         self.launch(member).await;
-        before
     }
 
     /// The settings of a stopped member.
@@ -260,6 +259,13 @@ impl Cluster {
     pub fn data_dir(&self, member: usize) -> PathBuf {
         let default = self.launch_of(member).folder.path().join("data");
         self.disk(member).map_or(default, |disk| disk.path.join("data"))
+    }
+
+    /// The format number of a member's data directory. A release refuses a directory whose format it does not know.
+    pub fn data_format(&self, member: usize) -> u64 {
+        let text = std::fs::read(self.data_dir(member).join("member/decklog.json")).expect("it has data");
+        let identity: serde_json::Value = serde_json::from_slice(&text).expect("the file is JSON");
+        identity["format"].as_u64().expect("the format is a number")
     }
 
     /// Returns a member's log output since it was last started.

@@ -7,7 +7,7 @@ use decklog::internal::wire::etcdserverpb::lease_client::LeaseClient;
 
 use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};
 use crate::cluster::membership;
-use crate::cluster::releases::{first_release, released_binary, roll_back_member};
+use crate::cluster::releases::released_binary;
 use crate::support::until::until;
 
 const ALL_CHECKS: [&str; 5] = [
@@ -81,20 +81,6 @@ async fn restarts_and_new_members_raise_no_alarm() {
         })
         .await;
     }
-    assert_no_difference(&cluster);
-}
-
-#[tokio::test]
-async fn a_member_of_the_first_release_is_not_compared() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let Some(old_binary) = first_release(directory.path()) else { return };
-    let mut cluster = Cluster::start_with(3, Options::with_flags(&ALL_CHECKS)).await;
-    roll_back_member(&mut cluster, 2, &old_binary).await;
-    cluster.transfer_leadership_to(0).await;
-    churn(&cluster).await;
-    cluster.wait_for_log(0, "its version does not support this request").await;
-    cluster.kill(1);
-    cluster.launch(1).await;
     assert_no_difference(&cluster);
 }
 

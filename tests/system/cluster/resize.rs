@@ -10,7 +10,6 @@ use std::process::Command;
 
 use crate::cluster::members::{Acknowledged, Cluster, Options};
 use crate::cluster::membership::{add_despite_elections, add_member, list_members};
-use crate::cluster::releases::released_binary;
 use crate::support::captured::CapturedProcess;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
@@ -93,8 +92,8 @@ async fn the_first_resize_removes_dead_members() {
     cluster.launch(0).await;
     cluster.put_at(0, "key", "value").await;
     let at = format!("--endpoints={}", cluster.urls()[0]);
-    expect(&format!("resize 3 --timeout=3s {at}"), 1, "(m2) has not connected yet").await;
     expect(&format!("resize 2 {at}"), 0, "Voters: m0, m1.").await;
+    assert_eq!(cluster.data_format(0), 8);
 }
 
 #[tokio::test]
@@ -174,26 +173,6 @@ async fn names_must_count_from_0() {
         expect(&format!("resize 1 --timeout=2s --endpoints={}", server.launch.client_url()), 1, cause).await;
         assert!(!server.stop().await.inspect().contains("desired size"));
     }
-}
-
-#[tokio::test]
-async fn earlier_releases_block_a_size_and_are_refused_later() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let Some(old_binary) = released_binary("db0c534", directory.path()) else { return };
-    let mut cluster = Cluster::start(3).await;
-    let new_binary = cluster.replace_binary(2, &old_binary).await;
-    // After the transfer and the write, the leader has certainly received a message from the restarted member.
-    cluster.transfer_leadership_to(0).await;
-    cluster.put_at(2, "key", "value").await;
-    let [at_new, at_old] = [0, 2].map(|member| format!("resize 3 --endpoints={}", cluster.urls()[member]));
-    expect(&at_new, 1, "(m2) does not support this request: upgrade it").await;
-    expect(&at_old, 1, "upgrade all members").await;
-    cluster.replace_binary(2, &new_binary).await;
-    expect(&at_old, 0, "The desired size is 3.").await;
-    cluster.stop(2).await;
-    cluster.launch_of_stopped(2).program = old_binary;
-    let log = cluster.start_until_failure(2).await;
-    assert!(log.contains("has format 8"), "{log}");
 }
 
 /// The desired size applies to one Decklog cluster only, so it is not carried into a restored cluster or into etcd.

@@ -4,7 +4,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::cluster::members::{Cluster, Options};
-use crate::cluster::releases::released_binary;
 use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
 use crate::support::until::until;
@@ -53,26 +52,5 @@ async fn a_slow_leader_transfers_to_the_fast_follower() {
         cluster.leader_known_to(2).await == 2
     })
     .await;
-    cluster.wait_until_equal().await;
-}
-
-/// A member of the earlier release does not report its disk latency, and ignores its peers' reports.
-#[tokio::test]
-async fn a_slow_leader_transfers_beside_an_earlier_release() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let test = "a_slow_leader_transfers_beside_an_earlier_release";
-    let Some(library) = library_or_skip(test, "bad_disk", directory.path()) else { return };
-    let Some(old_binary) = released_binary("db0c534", directory.path()) else { return };
-    let mut cluster = start_cluster(&library).await;
-    cluster.replace_binary(2, &old_binary).await;
-    slow_down(&cluster, 0);
-    let line = write_until_transfer(&cluster).await;
-    assert!(line.contains(&format!("{:x}", cluster.id(1))), "{line}");
-    // A MoveLeader request to member 0 would wait forever, because the transfer that member 0 started itself takes
-    // precedence.
-    cluster.transfer_leadership_to(1).await;
-    cluster.transfer_leadership_to(2).await;
-    cluster.put_at(1, "key", "through the earlier release").await;
-    assert_eq!(cluster.count_at(0, "key").await, 1);
     cluster.wait_until_equal().await;
 }

@@ -8,7 +8,7 @@ use tokio::task::spawn_blocking;
 
 use crate::cluster::doctor::{ctl, decklog, finds};
 use crate::cluster::members::{Acknowledged, Cluster, Options};
-use crate::cluster::releases::released_binary;
+use crate::cluster::releases::previous_binary;
 use crate::support::bad_disk;
 use crate::support::captured::{CapturedProcess, Output};
 use crate::support::http_client;
@@ -160,7 +160,7 @@ async fn doctor_reports_a_stalled_wal() {
 #[tokio::test]
 async fn a_cluster_upgrades_while_one_member_is_unhealthy() {
     let dir = tempfile::tempdir().expect("a temporary folder");
-    let Some(old) = released_binary("5d34dfa", dir.path()) else { return };
+    let Some(old) = previous_binary(dir.path()) else { return };
     let Some((mut cluster, port)) = start(5, Options { binary: old, ..Options::default() }).await else {
         return;
     };

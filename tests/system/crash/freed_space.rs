@@ -9,7 +9,7 @@ use decklog::internal::wire::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, HashKvRequest, PutRequest, StatusRequest,
 };
 
-use crate::cluster::releases::released_binary;
+use crate::cluster::releases::{previous_binary, released_binary};
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::LIMIT;
 
@@ -127,9 +127,9 @@ async fn an_offline_defragmentation_erases_what_a_partial_compaction_left() {
 }
 
 #[tokio::test]
-async fn an_earlier_release_finishes_a_partial_compaction() {
+async fn the_previous_release_finishes_a_partial_compaction() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let Some(released) = released_binary("3c17404", directory.path()) else { return };
+    let Some(released) = previous_binary(directory.path()) else { return };
     let (server, revision) = with_leftover_secret().await;
     let before = [hash(&server, revision).await, hash(&server, 0).await];
     let mut launch = server.stop().await;
@@ -143,27 +143,30 @@ async fn an_earlier_release_finishes_a_partial_compaction() {
 /// Release f974248 frees space by punching holes in block files, whereas the current build truncates them.
 #[tokio::test]
 async fn cleaner_is_compatible_with_an_earlier_release() {
-    alternate_with_release("f974248", |round| (0..120).filter(|key| key % 5 != round).collect()).await;
+    upgrade_from_release("f974248", |round| (0..120).filter(|key| key % 5 != round).collect()).await;
 }
 
 /// Release 5d34dfa stores small blocks in sled rows, whereas the current build stores them in files. All values are
 /// small, and each round overwrites all but a few.
 #[tokio::test]
 async fn small_blocks_are_compatible_with_an_earlier_release() {
-    alternate_with_release("5d34dfa", |round| {
+    upgrade_from_release("5d34dfa", |round| {
         (0..300).filter(|key| key % 100 >= 2 * round).map(|key| 3 * key).collect()
     })
     .await;
 }
 
-/// Runs one member alternately with the release `commit` and the current build. In each round, the member overwrites
-/// `keys(round)` and compacts. Its hashes must match those of a reference member that always runs the release.
-async fn alternate_with_release(commit: &str, keys: fn(usize) -> Vec<usize>) {
+/// Runs one member with the release `commit`, also after a rollback to it, and then with the current build. In each
+/// round, the member overwrites `keys(round)` and compacts. Its hashes must match those of a reference member that
+/// always runs the release.
+async fn upgrade_from_release(commit: &str, keys: fn(usize) -> Vec<usize>) {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
     let Some(released) = released_binary(commit, temp_dir.path()) else { return };
+    let Some(previous) = previous_binary(temp_dir.path()) else { return };
     let (reference, mut launch) = (Server::start(&released, &[]).await, Launch::new(&released, &[]));
-    for round in 0..5 {
-        launch.program = if round % 2 == 0 { released.clone() } else { decklog_program().to_owned() };
+    let current = decklog_program();
+    for (round, program) in [&released, &previous, &released, current, current].into_iter().enumerate() {
+        launch.program = program.to_owned();
         let mut server = Server::launch(launch).await;
         assert!(server.wait_for_log("verified all data").await);
         let mut hashes = Vec::new();

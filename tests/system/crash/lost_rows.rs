@@ -16,7 +16,7 @@ use decklog::internal::wire::etcdserverpb::{
 };
 use futures_util::future::join_all;
 
-use crate::cluster::releases::released_binary;
+use crate::cluster::releases::{previous_binary, released_binary};
 use crate::support::directories::{copy_tree, live_database};
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::until;
@@ -88,13 +88,15 @@ async fn a_flipped_bit_does_not_undo_a_lease() {
     assert_refused(&launch, "db-2 is damaged").await;
 }
 
+/// Release 0.3.0 writes rows without a checksum. After a rollback to it, the store has an outdated one.
 #[tokio::test]
 async fn writes_of_an_earlier_release_are_no_damage() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
     let Some(released) = released_binary("f7bf632", temp_dir.path()) else { return };
-    let mut launch = Launch::new(&released, &[]);
-    for (count, is_earlier) in [true, false, true, false, false].into_iter().enumerate() {
-        launch.program = if is_earlier { released.clone() } else { decklog_program().to_owned() };
+    let Some(previous) = previous_binary(temp_dir.path()) else { return };
+    let (mut launch, current) = (Launch::new(&released, &[]), decklog_program());
+    for (count, program) in [&released, &previous, &released, current, current].into_iter().enumerate() {
+        launch.program = program.to_owned();
         let server = Server::launch(launch).await;
         assert_eq!(count_leases(&server).await, count);
         grant(&server, 0, 3600).await;
@@ -102,7 +104,7 @@ async fn writes_of_an_earlier_release_are_no_damage() {
         put(&server, 40_000).await;
         launch = server.stop().await;
         let is_checked = live_database(&launch.data_dir()).join("rows-are-summed.generating").exists();
-        assert_eq!(is_checked, !is_earlier);
+        assert_eq!(is_checked, program != released);
     }
 }
 

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::cluster::backup::restore_points::change_leases_and_users;
 use crate::cluster::backup::{Backup, GAPS, State, now, pairs_at, put, state_of};
-use crate::cluster::releases::released_binary;
+use crate::cluster::releases::previous_binary;
 use crate::support::certificates::{Authority, CertificateOptions};
 use crate::support::seeds::seed;
 use crate::support::server::{Launch, Server, decklog_program};
@@ -84,7 +84,7 @@ async fn check_mixed_load(binary: &Path) {
     follower.stop().await;
     drop(load);
 
-    let released = released_binary("6f03ccc", backup.dir.path());
+    let released = previous_binary(backup.dir.path());
     for binary in released.as_deref().into_iter().chain([decklog_program()]) {
         let verified = backup.run_binary(binary, &["backup", "verify", "URL"]).await;
         let text = &verified.succeeds_with(&["intact", "full backups: 3"]).text;

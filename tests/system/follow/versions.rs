@@ -1,4 +1,4 @@
-//! Tests with other versions: an upgrade of the source, and an earlier release of Decklog that reads the backup.
+//! Tests with other versions: an upgrade of the source, and the previous release of Decklog that reads the backup.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -13,7 +13,7 @@ use super::{
     put_with_lease, spans, start_load, tls_flags, with_client_certificates,
 };
 use crate::cluster::backup::{Backup, GAPS, KEY, pairs_at, put, state_of};
-use crate::cluster::releases::released_binary;
+use crate::cluster::releases::previous_binary;
 use crate::support::certificates::CertificateOptions;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
@@ -72,9 +72,9 @@ async fn put_despite_elections(member: &Server) -> i64 {
 
 /// Each follower compares its full backup with a change log that the other release has written.
 #[tokio::test]
-async fn a_follower_is_upgraded_from_0_8_0_and_rolled_back_without_a_gap() {
+async fn a_follower_is_upgraded_and_rolled_back_without_a_gap() {
     let Some((source, url, backup)) = etcd_and_target().await else { return };
-    let Some(released) = released_binary("2bd5b45", backup.dir.path()) else { return };
+    let Some(released) = previous_binary(backup.dir.path()) else { return };
     let mut revisions = Vec::new();
     for (id, binary) in [(1, &*released), (2, decklog_program()), (3, &*released)] {
         let mut follower = Follower::spawn_binary(binary, &backup, &url, &LONG_TIMEOUTS);
@@ -95,10 +95,10 @@ async fn a_follower_is_upgraded_from_0_8_0_and_rolled_back_without_a_gap() {
 }
 
 #[tokio::test]
-async fn release_0_7_0_reads_the_backup() {
+async fn the_previous_release_reads_the_backup() {
     let (plain, mut encrypted) = (empty_target(), empty_target());
     encrypted.set_keys(KEY);
-    let Some(released) = released_binary("6f03ccc", plain.dir.path()) else { return };
+    let Some(released) = previous_binary(plain.dir.path()) else { return };
     tokio::join!(check_reader(&released, &plain), check_reader(&released, &encrypted));
 }
 

@@ -89,7 +89,8 @@ pub(in crate::cluster::peers) async fn version_at(
     let versions: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
     let version =
         versions["etcdserver"].as_str().filter(|_| !response.headers().contains_key(DECKLOG_HEADER));
-    // Older Decklog releases do not send `DECKLOG_HEADER`. They are recognized by not serving `/raft/probing`.
+    // A wrong peer URL may lead to a client port, which also serves `/version`, but not `/raft/probing`. Its version
+    // must not be recorded as that of an etcd member, because it decides how some raft entries are applied.
     let is_etcd = version.is_some()
         && client.call(Method::GET, "/raft/probing", Bytes::new()).await?.status().is_success();
     let cluster = versions["etcdcluster"].as_str().map(str::to_owned);

@@ -50,7 +50,7 @@ async fn a_silent_member_is_disconnected() {
     let mut frames = FrameReader::new(1 << 20);
     let hello: pb::Hello = frames.next(&stream).await.expect("read").expect("a hello");
     assert_eq!((hello.from, hello.to), (LOCAL.0, OTHER.0));
-    frames::write(&stream, &pb::Heard::default()).await.expect("written");
+    frames::write(&stream, &pb::Heard { release: RELEASE, ..pb::Heard::default() }).await.expect("written");
     let mut pings = 0;
     while let Some(batch) = frames.next::<pb::MessageBatch>(&stream).await.expect("read") {
         pings += u32::from(batch.sent_at > 0);

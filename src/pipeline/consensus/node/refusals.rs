@@ -56,8 +56,7 @@ impl RefusalLog {
     pub fn tick(&mut self, now: Instant) {
         let Self { try_again, no_space, next_warning } = *self;
         if try_again + no_space > 0 && next_warning <= Some(now) {
-            let hint =
-                "members that run etcd or Decklog up to 0.3.0 cannot be notified, so their clients time out";
+            let hint = "members that run etcd cannot be notified, so their clients time out";
             tracing::warn!(
                 for_now = try_again,
                 for_space = no_space,

@@ -11,7 +11,7 @@ use decklog::internal::wire::etcdserverpb::kv_client::KvClient;
 use super::split_brain::FENCED;
 use super::{FAST, Hosts};
 use crate::cluster::members::channel;
-use crate::cluster::releases::released_binary;
+use crate::cluster::releases::previous_binary;
 use crate::support::server::decklog_program;
 use crate::support::until::{LIMIT, until, until_within};
 
@@ -198,16 +198,16 @@ async fn a_majority_keeps_serving_beside_a_forced_member_across_restarts() {
 }
 
 #[tokio::test]
-async fn codes_and_members_of_an_earlier_release_work() {
+async fn codes_and_members_of_the_previous_release_work() {
     let dir = tempfile::tempdir().expect("a temporary folder");
-    let Some(old) = released_binary("f7bf632", dir.path()) else { return };
+    let Some(old) = previous_binary(dir.path()) else { return };
     let mut hosts = Hosts::new(3, 3, &[FAST]);
     let new = hosts.launches[0].program.clone();
     hosts.launches.iter_mut().for_each(|launch| launch.program.clone_from(&old));
     hosts.start_until_ready(&[0, 1, 2]).await;
     hosts.put(0, "first").await;
     hosts.kill(&[1, 2]);
-    let code = hosts.recovery_flag(0, "m-2 does not answer").await;
+    let code = hosts.recovery_flag(0, "m-2 does not respond").await;
     hosts.add_flag(&code);
     hosts.launches[..2].iter_mut().for_each(|launch| launch.program.clone_from(&new));
     hosts.start_until_ready(&[0]).await;

@@ -9,7 +9,6 @@ use decklog::internal::wire::etcdserverpb::cluster_client::ClusterClient;
 use super::{FAST, Hosts};
 use crate::cluster::elections::is_interrupted;
 use crate::cluster::members::channel;
-use crate::cluster::releases::released_binary;
 use crate::support::captured::CapturedProcess;
 use crate::support::server::{Server, decklog_program};
 use crate::support::small_disk::SmallDisk;
@@ -190,27 +189,6 @@ async fn old_data_is_deleted_for_space_unless_it_may_hold_lost_writes() {
     assert_eq!(hosts.count_set_aside(1, "data/member"), 1);
     fs::remove_dir_all(unknown).expect("it was kept");
     hosts.until_ready(&[1]).await;
-    hosts.check(&[0, 1, 2], &["first"]).await;
-}
-
-/// Members of the earlier release cannot report what their data directories hold, but they do serve the member list.
-#[tokio::test]
-async fn members_of_an_earlier_release_are_joined() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
-    let Some(old) = released_binary("db0c534", dir.path()) else { return };
-    let mut hosts = Hosts::new(3, 3, &[FAST]);
-    let with_auto = hosts.launches[0].clone();
-    for launch in &mut hosts.launches {
-        launch.program.clone_from(&old);
-        launch.more_flags.push("--initial-cluster-state=new".to_owned());
-    }
-    hosts.start_until_ready(&[0, 1, 2]).await;
-    hosts.put(0, "first").await;
-    hosts.kill(&[0]);
-    hosts.launches[0] = with_auto;
-    hosts.start_until_ready(&[0]).await;
-    hosts.lose_data(&[0]);
-    hosts.start_until_ready(&[0]).await;
     hosts.check(&[0, 1, 2], &["first"]).await;
 }
 

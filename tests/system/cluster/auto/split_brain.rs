@@ -282,15 +282,15 @@ async fn a_cluster_upgrades_while_one_member_is_fenced() {
     hosts.kill(&[0]);
     hosts.start_until_ready(&[2, 3, 4]).await;
 
+    hosts.kill(&[1, 2, 3, 4]);
     hosts.launches.iter_mut().for_each(|launch| launch.program = decklog_program().to_owned());
-    hosts.start_until_ready(&[2]).await;
+    hosts.start_until_ready(&[2, 3, 4]).await;
     hosts.start(&[1]);
     hosts.until_waiting(1, FENCED).await;
-    hosts.start_until_ready(&[3]).await;
     hosts.resume(1).await;
     hosts.until_ready(&[1]).await;
     hosts.mount(0, &volume);
-    hosts.start_until_ready(&[0, 4]).await;
+    hosts.start_until_ready(&[0]).await;
     assert_eq!(hosts.members(0).await, before);
     hosts.check(&[0, 1, 2, 3, 4], &["first"]).await;
 }

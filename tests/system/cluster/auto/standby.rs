@@ -2,24 +2,20 @@
 
 use std::fs;
 
-use decklog::internal::wire::etcdserverpb::StatusRequest;
-use decklog::internal::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use super::split_brain::FENCED;
 use super::{FAST, Hosts};
-use crate::cluster::members::{Cluster, Options, channel};
+use crate::cluster::members::{Cluster, Options};
 use crate::cluster::membership::{add_despite_elections, list_members};
 use crate::cluster::network::Link;
-use crate::cluster::releases::released_binary;
 use crate::cluster::resize::expect;
 use crate::cluster::standby::file_checksums;
 use crate::cluster::tls::{authority, certificates, use_https};
 use crate::kubernetes::{ApiServer, CONFIG_MAPS, config_map, version_of};
 use crate::support::certificates::{Authority, CertificateOptions};
 use crate::support::peers::peer_or_skip;
-use crate::support::transfers::try_transfer;
 use crate::support::until::until;
 
 const STANDBY: usize = 3;
@@ -45,21 +41,6 @@ impl Hosts {
             assert_eq!(self.members(host).await.1, members);
         }
         members[0].id
-    }
-
-    async fn make_leader(&self, host: usize) {
-        let at = |host: usize| channel(&self.launches[host].client_url());
-        until("the member leads", async || {
-            let Ok(status) = MaintenanceClient::new(at(host)).status(StatusRequest {}).await else {
-                return false;
-            };
-            let id = status.get_ref().header.expect("a header").member_id;
-            for other in (0..3).filter(|other| *other != host) {
-                drop(try_transfer(at(other), id).await);
-            }
-            status.get_ref().leader == id
-        })
-        .await;
     }
 
     async fn replace_voter_without_standby(&mut self, host: usize) {
@@ -169,34 +150,6 @@ async fn the_desired_size_and_joining_voters_ignore_a_standby() {
     let list = format!("--initial-cluster=dr-3={}", hosts.launches[STANDBY].peer_url());
     hosts.launches[4].more_flags.push(list);
     hosts.start_until_ready(&[4]).await;
-}
-
-/// The entry that adds a learner carries the learner limit, so a 0.6.0 follower applies the same changes although it
-/// sees the standby as an ordinary learner.
-#[tokio::test]
-async fn a_voter_of_0_6_0_has_the_same_member_list() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let Some(released) = released_binary("3c17404", dir.path()) else { return };
-    let mut hosts = Hosts::with_standby();
-    hosts.launches[2].program = released;
-    // Keep the 0.6.0 member from campaigning. It may still win the first election, which does not wait for this
-    // timeout.
-    hosts.launches[2].more_flags.push("--election-timeout=50000".to_owned());
-    hosts.start_until_ready(&[0, 1, 2]).await;
-    hosts.start_until_ready(&[STANDBY]).await;
-    let id = hosts.check_standby().await;
-    let (url, endpoint) = (hosts.launches[4].peer_url(), hosts.launches[0].client_url());
-    let add = format!("ctl member add m-4 --learner --peer-urls={url} --endpoints={endpoint}");
-    // As the leader, 0.6.0 counts the standby against its limit, so the manual says to upgrade first.
-    hosts.make_leader(2).await;
-    expect(&add, 1, "too many learner members").await;
-    hosts.make_leader(0).await;
-    expect(&add, 0, "added").await;
-    hosts.start_until_ready(&[4]).await;
-    assert_eq!(hosts.members(2).await, hosts.members(4).await);
-    hosts.resize("3");
-    hosts.start_until_ready(&[2]).await;
-    assert_eq!(hosts.check_standby().await, id);
 }
 
 #[tokio::test]

@@ -1,21 +1,15 @@
-//! Tests the current build together with the first release that had a continuous backup. Each must read and continue
-//! the other's backup.
-
-use std::path::PathBuf;
+//! Tests the current build with the backups of other releases. It and the previous release must read and continue each
+//! other's backup.
 
 use super::{Backup, KEY, clocks};
 use crate::cluster::members::{Cluster, Options};
-use crate::cluster::releases::released_binary;
+use crate::cluster::releases::{previous_binary, released_binary};
 use crate::support::server::{Launch, decklog_program};
-
-fn old_binary(backup: &Backup) -> Option<PathBuf> {
-    released_binary("db0c534", backup.dir.path())
-}
 
 #[tokio::test]
 async fn old_and_new_members_share_a_timeline() {
     let mut backup = Backup::in_dir();
-    let Some(old) = old_binary(&backup) else { return };
+    let Some(old) = previous_binary(backup.dir.path()) else { return };
     backup.set_keys(KEY);
     let options = Options { binary: old.clone(), ..Options::default() };
     let mut cluster = Cluster::start_customized(3, options, |_, launch| backup.enable(launch)).await;
@@ -38,9 +32,7 @@ async fn old_and_new_members_share_a_timeline() {
             let result =
                 backup.run_binary(binary, &["restore", "--from", "URL", "--dry-run", "--time", time]).await;
             // On a busy machine, a follower may mark its timestamps as unreliable.
-            if result.text.contains("have no sure times")
-                || result.text.contains("have unreliable timestamps")
-            {
+            if result.text.contains("have unreliable timestamps") {
                 continue;
             }
             let found: i64 =
@@ -50,11 +42,11 @@ async fn old_and_new_members_share_a_timeline() {
     }
 }
 
-/// The old release stored a wrong timestamp without marking it as unreliable.
+/// Release 0.2.0 stored a wrong timestamp without marking it as unreliable.
 #[tokio::test]
 async fn a_wrong_clock_in_an_old_backup_is_reported() {
     let backup = Backup::in_dir();
-    let Some(binary) = old_binary(&backup) else { return };
+    let Some(binary) = released_binary("db0c534", backup.dir.path()) else { return };
     let launch = Launch { program: binary, ..backup.launch(&[]) };
     let Some([_, after]) = clocks::write_through_a_jump(&backup, launch).await else { return };
     let expected = ["a clock was wrong: revision 3 at ", "is followed by revision 4 at "];

@@ -20,7 +20,6 @@ use tonic::{Code, Status};
 use super::{STORE_FULL, SmallDiskCluster, get, port, put, stall, stallable_cluster, stallable_cluster_with};
 use crate::cluster::members::{Cluster, channel, retry_until_ok};
 use crate::cluster::membership::{add_despite_elections, retry_while_unhealthy};
-use crate::cluster::releases::released_binary;
 use crate::support::bad_disk;
 use crate::support::http_client::raw;
 use crate::support::libraries::library_or_skip;
@@ -210,27 +209,6 @@ async fn clients_with_a_password_log_in_at_a_healthy_member() {
         })
         .await;
     }
-}
-
-/// A leader of the earlier release sends no health reports, so the member becomes unhealthy only because it falls
-/// behind.
-#[tokio::test]
-async fn clients_leave_a_member_that_falls_behind_an_earlier_release() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let Some(released) = released_binary("f7bf632", dir.path()) else { return };
-    let Some(mut cluster) = stallable_cluster(3).await else { return };
-    cluster.replace_binary(1, &released).await;
-    cluster.transfer_leadership_to(1).await;
-    let mut client = connect(&cluster).await;
-    stall(&cluster, 0, "store");
-    // Write more data than the stalled member's queues hold.
-    for _ in 0..24 {
-        cluster.put_at(1, "large", vec![7; 1 << 20]).await;
-    }
-    client.check().await;
-    cluster.wait_for_log(0, UNHEALTHY).await;
-    bad_disk::clear(cluster.work_dir(0));
-    cluster.wait_for_log(0, RECOVERED).await;
 }
 
 #[tokio::test]

@@ -59,9 +59,13 @@ async fn request((client_url, peer_url): (&str, &str), change: Change) -> Result
     let mut request = Request::new(MemberChange { kind: Some(change), ..MemberChange::default() });
     let (cluster, to, release) =
         (header.cluster_id, header.member_id, decklog::internal::version::RELEASE.into());
-    for (key, id) in
-        [("decklog-cluster", cluster), ("decklog-from", 0), ("decklog-to", to), ("decklog-release", release)]
-    {
+    for (key, id) in [
+        ("decklog-cluster", cluster),
+        ("decklog-from", 0),
+        ("decklog-to", to),
+        ("decklog-birth", 0),
+        ("decklog-release", release),
+    ] {
         request.metadata_mut().insert(key, format!("{id:x}").parse().expect("digits"));
     }
     let response = PeerClient::new(channel(peer_url)).change_members(request).await;
