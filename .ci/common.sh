@@ -100,5 +100,3 @@ system_tests() { # system_tests NEXTEST_ARGUMENT...
   cat "$work/skipped-tests"
   return "$status"
 }
-
-upgrade_tests() { DECKLOG_PROGRAM=$decklog system_tests --ignore-default-filter -E 'test(upgrades::)'; }

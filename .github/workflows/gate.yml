@@ -48,13 +48,13 @@ jobs:
           key: programs-${{ matrix.job }}-${{ hashFiles('tests/support/fetch.sh') }}
           path: ~/.cache/decklog/peers
       - name: Cache the program of the newest release
-        if: matrix.job == 'rest'
+        if: matrix.job == 'system'
         uses: actions/cache@v4
         with:
           key: released-${{ hashFiles('tests/system/released/*/flags.txt') }}
           path: target/released
       # So no change is merged that breaks a rolling upgrade.
-      - if: matrix.job == 'rest'
+      - if: matrix.job == 'system'
         run: |
           export DECKLOG_RELEASED=$PWD/target/released
           tests/support/fetch.sh newest-release
