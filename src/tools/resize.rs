@@ -38,7 +38,7 @@ const MAX_SIZE: i64 = 99;
 #[command(after_help = examples(&["decklog resize 5 --endpoints db-0:2379"]))]
 struct Resize {
     /// Desired number of members.
-    #[arg(required_unless_present_any = ["clear", "chart_pre_stop", "stop_anyway"], value_parser = clap::value_parser!(u32).range(1..=MAX_SIZE))]
+    #[arg(required_unless_present_any = ["clear", "chart_pre_stop"], value_parser = clap::value_parser!(u32).range(1..=MAX_SIZE))]
     size: Option<u32>,
     /// Clear the desired size, so that members can have any name.
     #[arg(long, conflicts_with_all = ["size", "wait"])]
@@ -110,13 +110,6 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 
 impl Resize {
     async fn run(&self) -> Result<String, Error> {
-        let no_effect = |flag| format!("{flag} has no effect: pods stop without waiting for quorum.\n");
-        if self.pre_stop.chart_own_probe.is_some() {
-            let _ = terminal::print(&no_effect("--chart-own-probe"));
-        }
-        if self.pre_stop.stop_anyway {
-            return Ok(no_effect("--stop-anyway"));
-        }
         if self.pre_stop.chart_pre_stop.is_some() {
             return Ok(pre_stop::run().await);
         }

@@ -33,7 +33,7 @@ gives '{}' 'terminationGracePeriodSeconds: 60' 'preStop: {sleep: {seconds: 5}}' 
 gives '{terminationGracePeriodSeconds: 15}' 'terminationGracePeriodSeconds: 15'
 # The image has no shell, so the only command is the program itself.
 kubernetes=1.29.0 gives '{}' 'command: [decklog, resize, --chart-pre-stop=/data/data]' '!sleep:'
-kubernetes=1.26.0 gives '{image: {tag: 0.3.0}}' '!preStop' '!unhealthyPodEvictionPolicy'
+kubernetes=1.26.0 gives '{}' '!unhealthyPodEvictionPolicy'
 gives '{restore: {from: "s3://a/b"}, backup: {to: "s3://a/c"}}' confirm.backupTarget=s3://a/c '!confirm.source'
 gives '{}' confirm.source=_none '!confirm.keySecret' '!confirm.s3'
 gives '{backup: {to: "s3://a/b"}}' confirm.{keySecret,s3Secret,s3CaConfigMap}=none
@@ -95,7 +95,6 @@ kubernetes=1.33.0 gives '{}' '"initialDelaySeconds":30'
 kubernetes=1.33.0 gives '{size: 1}' '!initialDelaySeconds'
 gives '{}' 'A rollback can reset ca.crt'
 gives '{}' '!initialDelaySeconds' 'hook: pre-rollback,pre-upgrade'
-gives '{image: {tag: 0.3.0}}' '!pre-rollback,pre-upgrade' '!exec:'
 for example in "$chart"/examples/*.yaml; do gives "$(<"$example")" "$(basename "$example" .yaml)-etcd-headless"; done
 
 # Every object names its namespace, and text that YAML would take for something else stays text.
@@ -155,9 +154,7 @@ refuses 'takeOver: true' tls.clientCertificates
 refuses '{takeOver: true, tls: {clientCertificates: false}}' 'no PVC'
 refuses "{takeOver: true, deployedBy: argocd, $own}" 'migrate with helm install'
 refuses 'confirm: {peerScheme: http}' outdated
-refuses '{image: {tag: 0.3.0}, restore: {from: /tmp/a}}' 'clear image.tag'
-refuses "{image: {tag: 0.3.0}, deployedBy: argocd, $own}" 'clear image.tag'
-refuses '{image: {tag: 0.3.0}, expectData: true}' 'clear image.tag'
+refuses 'image: {tag: 0.3.0}' 'clear image.tag'
 refuses 'deployedBy: argocd' 'a new password'
 refuses '{deployedBy: argocd, auth: {enabled: false}}' 'a new CA'
 refuses "{deployedBy: kubectl, $own}" 'set pods to 3'

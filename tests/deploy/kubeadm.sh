@@ -22,7 +22,7 @@ case "${1:+BINARY} ${*:2}" in
   'BINARY ') stories=(init) ;;
   'BINARY chart') stories=(chart) chart_stories=(install) ;;
   # The longest ones begin first.
-  'BINARY chart all') stories=(chart) chart_stories=(backup bitnami upgrade04 authorities upgrade quorum sizes stops rendered secrets sidecar majority access install) ;;
+  'BINARY chart all') stories=(chart) chart_stories=(backup bitnami authorities upgrade quorum sizes stops rendered secrets sidecar majority access install) ;;
   'BINARY chart '*) stories=(chart) chart_stories=("${@:3}") ;;
   'BINARY members') stories=(init members) ;;
   'BINARY move '[13]) stories=(move) ;;
@@ -40,7 +40,7 @@ for program in containerd ctr runc; do command -v "$program" >/dev/null || die "
 needs=(basics iptables etcd kubernetes cni)
 [[ ${stories[*]} != *chart* ]] || needs+=(helm coredns)
 [[ ${chart_stories[*]} != *backup* ]] || needs+=(seaweedfs)
-[[ ${chart_stories[*]} != *upgrade* ]] || needs+=(released)
+[[ ${chart_stories[*]} != *upgrade* ]] || needs+=(newest-release)
 skipped=$("$root/tests/support/fetch.sh" "${needs[@]}")
 [[ -z $skipped ]] || die "micromamba is missing"
 kube=$DECKLOG_PEERS/bin

@@ -42,9 +42,6 @@ the chart 0.4.0 or earlier has generated. A restarted member with a new CA could
 
 {{- define "decklog.deployedBy" }}{{ .Values.deployedBy | default "helm" }}{{ end }}
 
-{{- /* The program of 0.3.0 lacks the hook's checks, and its etcdctl reads no password file. */}}
-{{- define "decklog.hasOldImage" }}{{ regexFind "^v?0\\.3\\." (.Values.image.tag | default "") }}{{ end }}
-
 {{- /* Empty if the chart is only rendered, or its namespace does not exist yet. Every namespace has this ConfigMap. */}}
 {{- define "decklog.seesNamespace" }}{{ if lookup "v1" "ConfigMap" .Release.Namespace "kube-root-ca.crt" }}true{{ end }}{{ end }}
 

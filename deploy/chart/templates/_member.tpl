@@ -106,12 +106,8 @@ spec:
         {{- if .Values.tls.clients }}
         {{- include "decklog.clientTls" . | indent 8 }}
         {{- end }}
-        {{- if and .Values.auth.enabled (not (include "decklog.hasOldImage" .)) }}
+        {{- if .Values.auth.enabled }}
         - {name: ETCDCTL_PASSWORD_FILE, value: /etc/decklog/root-password}
-        {{- else if .Values.auth.enabled }}
-        - {name: ETCDCTL_USER, value: root}
-        - name: ETCDCTL_PASSWORD
-          valueFrom: {secretKeyRef: {name: {{ include "decklog.rootSecret" . | quote }}, key: {{ quote .Values.auth.secretKey }}}}
         {{- end }}
         {{- range .Values.extraEnv }}
         - {{ toJson . }}
@@ -135,7 +131,7 @@ spec:
       # The Service needs a moment until it sends no more clients to a pod that stops.
       {{- if semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version }}
       lifecycle: {preStop: {sleep: {seconds: 5}}}
-      {{- else if not (include "decklog.hasOldImage" .) }}
+      {{- else }}
       {{- /* These versions have no sleep action, so the program sleeps. */}}
       lifecycle: {preStop: {exec: {command: [decklog, resize, --chart-pre-stop=/data/data]}}}
       {{- end }}

@@ -23,7 +23,7 @@ An upgrade does so in changes.yaml. A rollback renders nothing, and Argo CD look
 {{- dict "settings" $settings "pods" $pods "revision" .Release.Revision | toJson }}
 {{- end }}
 
-{{- /* Reads the pod instead of the values, because extraArgs and extraEnv count, and 0.3.0 has left no record. */}}
+{{- /* Reads the pod instead of the values, because extraArgs and extraEnv count. */}}
 {{- define "decklog.settingsOfPod" }}
 {{- $member := first .spec.containers }}
 {{- $flags := dict }}
@@ -74,14 +74,6 @@ There are no settings if the chart is only rendered.
 {{- $settings = include "decklog.settingsOfPod" $set.spec.template | fromYaml }}
 {{- if dig "data" "ca.key" "" (lookup "v1" "Secret" .Release.Namespace (include "decklog.tlsSecret" .)) }}
 {{- $_ := set $settings "issuer" "_none" }}
-{{- end }}
-{{- else if and .Release.IsUpgrade (not $record) }}
-{{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
-{{- $notes := .metadata.annotations | default dict }}
-{{- $isDecklog := eq (dig "metadata" "labels" "app.kubernetes.io/name" "" .) "decklog" }}
-{{- if and $isDecklog (eq (get $notes "meta.helm.sh/release-name") $.Release.Name) (not (hasKey $notes "decklog/pods")) }}
-{{- $settings = dict "name" .metadata.name }}
-{{- end }}
 {{- end }}
 {{- end }}
 {{- merge (dig "data" "record" "{}" $record | fromJson) (dict "settings" $settings) | toJson }}

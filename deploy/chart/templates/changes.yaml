@@ -6,6 +6,16 @@
 {{- $wanted := $record.settings }}
 {{- $installed := $installedRecord.settings }}
 {{- $confirmed := include "decklog.confirmed" . | fromYamlArray | default list }}
+{{- /* Chart 0.3.0 has left no record, so nothing below could be checked. Its StatefulSet may have another name. */}}
+{{- if and .Release.IsUpgrade (not $installedRecord.revision) }}
+{{- range (lookup "apps/v1" "StatefulSet" $namespace "").items }}
+{{- $notes := .metadata.annotations | default dict }}
+{{- $isDecklog := eq (dig "metadata" "labels" "app.kubernetes.io/name" "" .) "decklog" }}
+{{- if and $isDecklog (eq (get $notes "meta.helm.sh/release-name") $.Release.Name) (not (hasKey $notes "decklog/pods")) }}
+{{- fail (printf "chart 0.3.0 has installed the StatefulSet %s: upgrade to chart and image 0.8.0 first" .metadata.name) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- /* The sources of data may change while the members serve, which the hook checks. */}}
 {{- range $setting, $refusal := omit (include "decklog.refusals" . | fromJson) "source" "backupTarget" }}
 {{- if and (hasKey $installed $setting) (ne (get $installed $setting) (get $wanted $setting)) (not (has $setting $confirmed)) }}
@@ -32,15 +42,15 @@
 {{- if ne ($claim.storageClassName | default "_default") $wanted.storageClass }}
 {{- fail (printf "the StatefulSet has a different storage class. %s upgrade again" $steps.storageClass) }}
 {{- end }}
-{{- $pods := dig "metadata" "annotations" "decklog/pods" "of 0.3.0" $set }}
+{{- $pods := dig "metadata" "annotations" "decklog/pods" "" $set }}
 {{- with $set.spec.updateStrategy.rollingUpdate }}
-{{- if and $.Values.manualRestarts (or (eq $pods "of 0.3.0") .maxUnavailable) }}
+{{- if and $.Values.manualRestarts .maxUnavailable }}
 {{- $patch := `{"spec": {"updateStrategy": {"type": "OnDelete", "rollingUpdate": null}}}` }}
 {{- fail (printf "Helm cannot remove the defaults from this StatefulSet's update strategy. Helm 4 will need --force-conflicts to unset manualRestarts. First run: kubectl --namespace %s patch statefulset %s --patch '%s'" $namespace $name $patch) }}
 {{- end }}
 {{- end }}
-{{- /* The hook cannot check restarts with an image or the services of 0.3.0, nor after a failed upgrade has written only the record. */}}
-{{- $isUnchecked := or (include "decklog.hasOldImage" .) (eq $pods "of 0.3.0") (eq $record.pods ($installedRecord.pods | default "")) }}
+{{- /* The hook cannot check restarts after a failed upgrade has written only the record. */}}
+{{- $isUnchecked := eq $record.pods ($installedRecord.pods | default "") }}
 {{- $ready := int $set.status.readyReplicas }}
 {{- if and $isUnchecked $record.pods (ne $record.pods $pods) $ready (lt $ready (int $set.spec.replicas)) }}
 {{- fail "restarting the pods could cause quorum loss because a pod is not ready: fix that pod first, or set manualRestarts=true" }}

@@ -43,10 +43,10 @@
 {{- if and .Values.tls.extraNames .Values.tls.existingSecret }}
 {{- fail "the chart cannot add tls.extraNames to tls.existingSecret: add the names to your certificate instead" }}
 {{- end }}
-{{- $tool := include "decklog.deployedBy" . }}
-{{- if and (include "decklog.hasOldImage" .) (or (eq $tool "argocd") .Values.expectData (.Values.restore).from (.Values.restore).code) }}
-{{- fail "the 0.3 image ignores expectData and restore.*, and has no Argo CD hook: clear image.tag or set a newer version" }}
+{{- if regexMatch "^v?0\\.[1-3]\\." (.Values.image.tag | default "") }}
+{{- fail "images before 0.4.0 lack the hook's checks, and ignore expectData and restore.*: clear image.tag or set a newer version" }}
 {{- end }}
+{{- $tool := include "decklog.deployedBy" . }}
 {{- if ne $tool "helm" }}
 {{- if .Values.takeOver }}
 {{- fail "offline rendering cannot look up etcd's PVCs, so a wrong name would start an empty cluster: migrate with helm install, then render without takeOver" }}

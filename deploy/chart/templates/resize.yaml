@@ -1,7 +1,6 @@
 {{- /*
 Runs before the StatefulSet changes. It refuses a change that does not fit the record, or whose restarts would cost the
 quorum. Then it tells the cluster its size, because members must leave while their pods still run.
-The checks get variables instead of flags, so that an image of 0.3.0 still resizes.
 kubectl knows no hooks. There, this is an ordinary Job that only resizes, and the value `pods` keeps the pods running.
 */}}
 {{- $name := include "decklog.name" . }}
@@ -15,8 +14,7 @@ kubectl knows no hooks. There, this is an ordinary Job that only resizes, and th
 {{- $isResize := ne $size (dig "metadata" "annotations" "decklog/size" $size (lookup "v1" "ConfigMap" .Release.Namespace $name)) }}
 {{- /* A Job that is left may have stored another size. */}}
 {{- $wasInterrupted := ne $size (dig "metadata" "annotations" "decklog/size" $size (lookup "batch/v1" "Job" .Release.Namespace (print $name "-resize"))) }}
-{{- $canCheck := not (include "decklog.hasOldImage" .) }}
-{{- $isNeeded := or $isResize $wasInterrupted (and $canCheck (or (not $record.pods) (ne (omit $record "revision" | toJson) (omit $installed "revision" | toJson)))) -}}
+{{- $isNeeded := or $isResize $wasInterrupted (not $record.pods) (ne (omit $record "revision" | toJson) (omit $installed "revision" | toJson)) -}}
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -34,8 +34,8 @@ const NO_SOURCE: &str = "_none";
 pub(super) struct HookArguments {
     #[arg(long, hide = true, env = "DECKLOG_CHART_WANTED", value_parser = parse_record, conflicts_with = "clear")]
     chart_wanted: Option<ReleaseRecord>,
-    // The chart's description of the installed Helm release. Absent if chart 0.3.0 installed the release, because that
-    // version wrote no description.
+    // The chart's description of the installed Helm release. Absent when Argo CD runs the hook before the first
+    // installation.
     #[arg(long, hide = true, env = "DECKLOG_CHART_INSTALLED", value_parser = parse_record)]
     chart_installed: Option<ReleaseRecord>,
     // The installed release's --initial-cluster. Empty when Argo CD runs the hook before the first installation.
