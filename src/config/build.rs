@@ -1,8 +1,9 @@
 //! Builds a `Config` from the raw flag values, and validates their meaning.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::member::IgnoredList;
 use super::values::Values;
 use super::{
     AutoCompaction, Config, DataDirs, Discovery, Error, LimitConfig, ListenConfig, LogConfig, RaftConfig,
@@ -26,8 +27,7 @@ const DEFAULT_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_ELECTION_MILLIS: u64 = 50_000;
 
-/// Builds the configuration. If the data directory already holds a member, the bootstrap and discovery flags are
-/// ignored, except with `--initial-cluster-state=auto`.
+/// Builds the configuration.
 pub fn build(mut values: Values, notify_socket: Option<String>, dirs: DataDirs<'_>) -> Result<Config, Error> {
     let bootstrap_flags = ["initial-cluster", "discovery-srv", "discovery-endpoints"];
     if bootstrap_flags.iter().filter(|flag| values.is_given(flag)).count() > 1 {
@@ -38,17 +38,7 @@ pub fn build(mut values: Values, notify_socket: Option<String>, dirs: DataDirs<'
         true => PathBuf::from(values.text("data-dir")),
         false => (dirs.default)(&name),
     };
-    let is_initialised = (dirs.is_initialised)(&data_dir);
-    // With `--initial-cluster-state=auto`, keep the bootstrap flags even if the member has data, because a removed
-    // member needs them to rejoin.
-    let mut ignored_list = None;
-    if is_initialised && !auto::is_enabled(&values) {
-        ignored_list = member::IgnoredList::of(&values);
-        values.drop_bootstrap_flags();
-    }
-    if !is_initialised {
-        values.check_new_data_dir(&data_dir)?;
-    }
+    let ignored_list = check_data_dir(&mut values, &data_dir, dirs)?;
     values.check_flag_effects()?;
     if name == "default" {
         values
@@ -106,6 +96,26 @@ pub fn build(mut values: Values, notify_socket: Option<String>, dirs: DataDirs<'
         data_dir,
         wal_dir,
     })
+}
+
+/// Checks the path of a new data directory. If the directory already holds a member, drops the bootstrap and discovery
+/// flags instead, and returns the member list that is ignored as a result.
+fn check_data_dir(
+    values: &mut Values,
+    data_dir: &Path,
+    dirs: DataDirs<'_>,
+) -> Result<Option<IgnoredList>, Error> {
+    if !(dirs.is_initialised)(data_dir) {
+        values.check_new_data_dir(data_dir)?;
+        return Ok(None);
+    }
+    // With `--initial-cluster-state=auto`, keep the bootstrap flags, because a removed member needs them to rejoin.
+    if auto::is_enabled(values) {
+        return Ok(None);
+    }
+    let ignored_list = IgnoredList::of(values);
+    values.drop_bootstrap_flags();
+    Ok(ignored_list)
 }
 
 /// Returns the entry of `choices` that equals the flag's value, ignoring case.
