@@ -10,10 +10,10 @@ use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use encoding_rs::UTF_8;
 
 use super::Error;
 use crate::base::hex::hex;
-use crate::net::tls::files::as_utf8;
 
 const KEY_BYTES: usize = 32;
 /// Limits how much of a key file is read, in case the path refers to an endless device. Real key files are far smaller.
@@ -38,9 +38,8 @@ impl BackupKeys {
         let mut bytes = Vec::new();
         let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes));
         read.map_err(|error| key_file_error(error.to_string()))?;
-        let bytes = as_utf8(bytes);
         let mut keys = Vec::new();
-        for (number, line) in (1..).zip(String::from_utf8_lossy(&bytes).lines().map(str::trim)) {
+        for (number, line) in (1..).zip(UTF_8.decode(&bytes).0.lines().map(str::trim)) {
             if !line.is_empty() && !line.starts_with('#') {
                 let invalid =
                     || key_file_error(format!("line {number} is not 32 bytes in base64 or hex; {REMEDY}"));

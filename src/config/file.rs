@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use encoding_rs::UTF_8;
+
 use super::document::{self, DocumentEntry, DocumentNode};
 use super::flags::{self, Kind};
 use super::number::{self, NumberError};
@@ -31,7 +33,7 @@ const DISCOVERY_BLOCK: &str = "discovery-config";
 /// When the file cannot be read or parsed, or has an unknown key, an invalid value or conflicting keys,
 /// or lacks an access restriction that is set outside it.
 pub fn read(path: &str, mut others_given: Values) -> Result<Values, Error> {
-    let text = decode(std::fs::read(path).map_err(Error::Unreadable)?)?;
+    let text = decode(&std::fs::read(path).map_err(Error::Unreadable)?)?;
     let entries =
         document::read(&text).map_err(|fault| Error::Text { line: fault.line, what: fault.what })?;
     let mut read = Reader { values: Values::for_file(), text: &text };
@@ -68,33 +70,16 @@ pub fn read(path: &str, mut others_given: Values) -> Result<Values, Error> {
     Ok(values)
 }
 
-/// Decodes the file as UTF-8, or as UTF-16 if it has that byte order mark, as files saved on Windows may.
-fn decode(bytes: Vec<u8>) -> Result<String, Error> {
-    let wide = |read: fn([u8; 2]) -> u16| {
-        let units = bytes[2..].chunks(2).map(|pair| read([pair[0], *pair.get(1).unwrap_or(&0)]));
-        String::from_utf16(&units.collect::<Vec<_>>())
-    };
-    let wide = match bytes.as_slice() {
-        [0xff, 0xfe, ..] => Some(wide(u16::from_le_bytes)),
-        [0xfe, 0xff, ..] => Some(wide(u16::from_be_bytes)),
-        _ => None,
-    };
-    let fault = |line, what: &str| Error::Text { line, what: what.to_owned() };
-    if let Some(text) = wide {
-        return text.map_err(|_invalid| fault(None, "the file is not valid UTF-16: save it as UTF-8"));
+/// Decodes the file as UTF-8, or as UTF-16 if it has that byte order mark, as etcd does.
+fn decode(bytes: &[u8]) -> Result<String, Error> {
+    let (text, _, is_malformed) = UTF_8.decode(bytes);
+    // UTF-16 without a byte order mark can pass as UTF-8, but contains NUL bytes.
+    if is_malformed || text.contains('\0') {
+        let line = (1..).zip(text.lines()).find(|(_, line)| line.contains(['\0', '\u{fffd}']));
+        let what = "the file is not UTF-8: save it in that encoding".to_owned();
+        return Err(Error::Text { line: line.map(|(number, _)| number), what });
     }
-    let mut text = String::from_utf8(bytes).map_err(|error| {
-        let good = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        let line = 1 + good.iter().filter(|byte| **byte == b'\n').count();
-        fault(u32::try_from(line).ok(), "the file is not UTF-8: save it in that encoding")
-    })?;
-    if text.contains('\0') {
-        return Err(fault(None, "the file contains NUL bytes: save it as UTF-8"));
-    }
-    if text.starts_with('\u{feff}') {
-        text.remove(0);
-    }
-    Ok(text)
+    Ok(text.into_owned())
 }
 
 struct Reader<'a> {

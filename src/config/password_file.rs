@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
+use encoding_rs::UTF_8;
+
 /// bcrypt's maximum password length.
 const MAX_PASSWORD_BYTES: usize = 72;
 /// Limits how much is read, because the path may point to a large file or a device by mistake.
@@ -14,13 +16,16 @@ const MAX_READ_BYTES: u64 = 4096;
 pub(crate) fn read(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     File::open(path)?.take(MAX_READ_BYTES).read_to_end(&mut bytes)?;
-    password_of(&bytes).map(str::to_owned).map_err(io::Error::other)
+    password_of(&bytes).map_err(io::Error::other)
 }
 
-fn password_of(bytes: &[u8]) -> Result<&str, &'static str> {
+fn password_of(bytes: &[u8]) -> Result<String, &'static str> {
+    let (text, _, is_malformed) = UTF_8.decode(bytes);
     // UTF-16 without a byte order mark can pass as UTF-8, but contains NUL bytes.
-    let text = std::str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
-    let text = text.ok_or("it is not UTF-8 text; save it in that encoding")?;
+    if is_malformed || text.contains('\0') {
+        return Err("it is not UTF-8 text; save it in that encoding");
+    }
+    // Decoding removes only one byte order mark. A second one would be an invisible part of the password.
     let mut lines =
         text.trim_start_matches('\u{feff}').split(['\r', '\n']).filter(|line| !line.trim().is_empty());
     let password = lines.next().ok_or("it is empty; write the password to it")?;
@@ -32,6 +37,24 @@ fn password_of(bytes: &[u8]) -> Result<&str, &'static str> {
     } else if password.len() > MAX_PASSWORD_BYTES {
         Err("the password is longer than 72 bytes; choose a shorter one")
     } else {
-        Ok(password)
+        Ok(password.to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn byte_order_marks_are_not_part_of_the_password() {
+        let marked = "\u{feff}pä上\r\n";
+        for bytes in [
+            marked.as_bytes().to_vec(),
+            format!("\u{feff}{marked}").into_bytes(),
+            marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            marked.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        ] {
+            assert_eq!(password_of(&bytes).as_deref(), Ok("pä上"), "{bytes:?}");
+        }
     }
 }

@@ -7,6 +7,7 @@ use std::io::{self, BufRead, ErrorKind, IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use encoding_rs::UTF_8;
 use indicatif::{ProgressBar, ProgressStyle};
 
 pub(crate) use password::{handle_signal, restore_echo};
@@ -60,19 +61,12 @@ pub(crate) fn prompt_password(prompt: &str) -> io::Result<String> {
 pub(crate) fn read_line() -> io::Result<String> {
     let mut line = Vec::new();
     io::stdin().lock().read_until(b'\n', &mut line)?;
-    let line = String::from_utf8(strip_bom(line)?);
-    let line =
-        line.map_err(|_other_encoding| io::Error::other("the input is not UTF-8; save it in that encoding"))?;
-    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
-}
-
-/// Removes the UTF-8 byte order mark that Windows editors put at the start of a file. Fails for UTF-16 text.
-pub(crate) fn strip_bom(mut text: Vec<u8>) -> io::Result<Vec<u8>> {
-    match text.as_slice() {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Err(io::Error::other("the input is UTF-16; save it as UTF-8")),
-        [0xef, 0xbb, 0xbf, ..] => Ok(text.split_off(3)),
-        _ => Ok(text),
+    // UTF-16 is rejected, because its characters can contain the byte `\n`, which would truncate a password.
+    let (line, is_malformed) = UTF_8.decode_with_bom_removal(&line);
+    if is_malformed {
+        return Err(io::Error::other("the input is not UTF-8; save it in that encoding"));
     }
+    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 /// Returns a progress bar, which is drawn on standard error if that is a terminal, and cleared on drop. `counts` is an

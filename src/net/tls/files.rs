@@ -5,8 +5,8 @@ use std::fs;
 use std::io;
 use std::net::IpAddr;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use encoding_rs::UTF_8;
+use pem::Pem;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
 use crate::config::NamedFile;
@@ -20,6 +20,7 @@ const BEGIN: &str = "-----BEGIN ";
 const CERTIFICATE_LABELS: [&str; 3] = ["CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE"];
 const HAS_TRUST_SETTINGS: &str = "a certificate has OpenSSL's trust settings, which cannot be enforced; remove them: openssl x509 -in FILE -out NEW";
 const TRUNCATED: &str = "a PEM block is truncated or is not base64; copy the file again";
+const MISPLACED: &str = "spaces or other text precede BEGIN on its line; remove them";
 
 /// Why a file cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -36,44 +37,32 @@ pub enum Error {
     Damaged { file: String, reason: String },
 }
 
-/// One section of a PEM file.
-struct PemBlock {
-    label: String,
-    /// The decoded contents, or `None` if the block is truncated or is not base64.
-    der: Option<Vec<u8>>,
-    /// Whether the block is indented, as it is after a copy from YAML. etcd ignores indented blocks.
-    is_indented: bool,
-}
+/// One section of a PEM file, or why it is malformed.
+type Block = Result<Pem, &'static str>;
 
 /// Reads all certificates in a file. As in etcd, malformed PEM blocks are skipped as long as a valid one remains.
 ///
 /// # Errors
 /// See `Error`. `Missing` if the file has no certificate.
 pub fn certificates(file: &NamedFile) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let bytes = as_utf8(read(file)?);
+    let bytes = read(file)?;
     if is_der(&bytes) {
         return Ok(vec![bytes.into()]);
     }
-    let blocks = pem_blocks(file, &bytes, "certificate", |label| CERTIFICATE_LABELS.contains(&label))?;
-    // Indented blocks count only if all blocks are indented, because an operator may have disabled one of several CAs
-    // by indenting it.
-    let accepts_indented = blocks.iter().all(|block| block.is_indented);
     let (mut found, mut defects) = (Vec::new(), Vec::new());
-    for block in blocks {
-        match block.der {
-            _ if block.is_indented && !accepts_indented => {
-                defects.push("a PEM block is indented, unlike the others")
-            }
-            None => defects.push(TRUNCATED),
-            Some(der) if block.label.starts_with("TRUSTED") && has_trust_settings(&der) => {
+    let is_wanted = |label: &str| CERTIFICATE_LABELS.contains(&label);
+    for block in blocks(file, &UTF_8.decode(&bytes).0, "certificate", is_wanted)? {
+        match block {
+            Err(defect) => defects.push(defect),
+            Ok(block) if block.tag().starts_with("TRUSTED") && has_trust_settings(block.contents()) => {
                 defects.push(HAS_TRUST_SETTINGS);
             }
-            Some(der) => found.push(CertificateDer::from(der)),
+            Ok(block) => found.push(CertificateDer::from(block.into_contents())),
         }
     }
     if let Some(defect) = defects.first() {
         if found.is_empty() {
-            return Err(Error::Damaged { file: file.to_string(), reason: (*defect).to_owned() });
+            return Err(damaged(file, defect));
         }
         tracing::warn!(%file, skipped = defects.len(), error = defect, "skipping malformed certificates");
     }
@@ -88,7 +77,7 @@ fn has_trust_settings(der: &[u8]) -> bool {
 /// Checks whether the bytes are DER and not PEM. The first byte alone is not enough, because DER's `SEQUENCE` tag is
 /// also the ASCII digit 0.
 fn is_der(bytes: &[u8]) -> bool {
-    bytes.first() == Some(&SEQUENCE) && !contains(bytes, BEGIN)
+    bytes.first() == Some(&SEQUENCE) && !String::from_utf8_lossy(bytes).contains(BEGIN)
 }
 
 /// Reads the first private key in a file. The key's format is detected from its bytes, because tools often write the
@@ -97,21 +86,19 @@ fn is_der(bytes: &[u8]) -> bool {
 /// # Errors
 /// See `Error`.
 pub fn key(file: &NamedFile) -> Result<PrivateKeyDer<'static>, Error> {
-    let mut bytes = as_utf8(read(file)?);
+    let mut bytes = read(file)?;
     if !is_der(&bytes) {
-        let block =
-            pem_blocks(file, &bytes, "private key", |label| label.ends_with("PRIVATE KEY"))?.remove(0);
-        // Legacy PEM encryption adds headers to the block, which make the base64 decoding fail.
-        let has_headers = block.der.is_none() && contains(&bytes, "Proc-Type: 4,ENCRYPTED");
-        if has_headers || block.label.starts_with("ENCRYPTED") {
-            return Err(Error::Encrypted { file: file.to_string() });
-        }
-        bytes = block.der.ok_or_else(|| truncated(file))?;
+        let text = UTF_8.decode(&bytes).0;
+        let block = first(blocks(file, &text, "private key", |label| label.ends_with("PRIVATE KEY"))?);
+        bytes = match block {
+            Ok(block) if !block.tag().starts_with("ENCRYPTED") => block.into_contents(),
+            // Legacy PEM encryption adds headers to the block, which make the base64 decoding fail.
+            Err(defect) if !text.contains("Proc-Type: 4,ENCRYPTED") => return Err(damaged(file, defect)),
+            _ => return Err(Error::Encrypted { file: file.to_string() }),
+        };
     }
-    PrivateKeyDer::try_from(bytes).map_err(|reason| Error::Damaged {
-        file: file.to_string(),
-        reason: format!("{reason}; use a key in PKCS#8, PKCS#1 or SEC1"),
-    })
+    PrivateKeyDer::try_from(bytes)
+        .map_err(|reason| damaged(file, format!("{reason}; use a key in PKCS#8, PKCS#1 or SEC1")))
 }
 
 /// Reads a public key, or the key in a certificate. The result is a `SubjectPublicKeyInfo` or, for RSA, possibly
@@ -120,32 +107,41 @@ pub fn key(file: &NamedFile) -> Result<PrivateKeyDer<'static>, Error> {
 /// # Errors
 /// See `Error`. `Missing` if the file has neither a public key nor a certificate.
 pub fn public_key(file: &NamedFile) -> Result<Vec<u8>, Error> {
-    let bytes = as_utf8(read(file)?);
-    if let Ok(mut keys) = pem_blocks(file, &bytes, "public key", |label| label.ends_with("PUBLIC KEY")) {
-        return keys.remove(0).der.ok_or_else(|| truncated(file));
+    let bytes = read(file)?;
+    if let Ok(keys) =
+        blocks(file, &UTF_8.decode(&bytes).0, "public key", |label| label.ends_with("PUBLIC KEY"))
+    {
+        return first(keys).map(Pem::into_contents).map_err(|defect| damaged(file, defect));
     }
-    let damaged = |reason: String| Error::Damaged { file: file.to_string(), reason };
-    let certificate = certificates(file)?.into_iter().next().unwrap_or_else(|| Vec::new().into());
-    let parsed =
-        x509_parser::parse_x509_certificate(&certificate).map_err(|error| damaged(error.to_string()))?;
+    let certificate = certificates(file)?.remove(0);
+    let parsed = x509_parser::parse_x509_certificate(&certificate).map_err(|error| damaged(file, error))?;
     Ok(parsed.1.public_key().raw.to_vec())
 }
 
-/// Reads all certificate revocation lists in a file.
+/// Reads all certificate revocation lists in a file. Skipping one would accept the certificates that it revokes, so a
+/// malformed list is an error.
 ///
 /// # Errors
 /// See `Error`. `Missing` if the file has no revocation list.
 pub fn revocation_lists(file: &NamedFile) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
-    let bytes = as_utf8(read(file)?);
+    let bytes = read(file)?;
     if is_der(&bytes) {
         return Ok(vec![bytes.into()]);
     }
-    // Skipping a revocation list would accept the certificates that it revokes. A malformed list is therefore an error,
-    // and a list that starts on the `END` line of the previous one is read too. `cat` produces such a file if the first
-    // input has no final newline.
-    let text = String::from_utf8_lossy(&bytes).replace("----------BEGIN ", "-----\n-----BEGIN ");
-    let blocks = pem_blocks(file, text.as_bytes(), "revocation list", |label| label == "X509 CRL")?;
-    blocks.into_iter().map(|block| block.der.map(Into::into).ok_or_else(|| truncated(file))).collect()
+    // `cat` puts a list on the `END` line of the previous one if that has no final newline.
+    let text = UTF_8.decode(&bytes).0.replace("----------BEGIN ", "-----\n-----BEGIN ");
+    let lists: Result<Vec<_>, _> =
+        blocks(file, &text, "revocation list", |label| label == "X509 CRL")?.into_iter().collect();
+    let lists = lists.map_err(|defect| damaged(file, defect))?;
+    // A list that lost its `BEGIN` line, or was appended in another encoding, looks like text between the blocks.
+    let markers = String::from_utf8_lossy(&bytes).replace('\0', "").matches("X509 CRL-----").count();
+    if markers != 2 * lists.len() {
+        return Err(damaged(
+            file,
+            "a list is truncated, or in another encoding than the others; copy the lists again",
+        ));
+    }
+    Ok(lists.into_iter().map(|list| list.into_contents().into()).collect())
 }
 
 /// Returns the host names that `/etc/hosts` lists for an address, or none if the file is missing.
@@ -161,50 +157,52 @@ pub(super) fn local_names(address: IpAddr) -> Vec<String> {
     names
 }
 
-/// Returns the PEM blocks whose label `is_wanted` accepts, with indented blocks last, or an error if there are none.
-/// rustls' PEM reader is not used, because it drops labels that it does not know.
-fn pem_blocks(
+/// Returns the PEM blocks whose label `is_wanted` accepts, or an error if there are none. Each block is parsed on its
+/// own, so that a truncated one does not hide the next.
+fn blocks(
     file: &NamedFile,
-    bytes: &[u8],
+    text: &str,
     wanted: &'static str,
     is_wanted: fn(&str) -> bool,
-) -> Result<Vec<PemBlock>, Error> {
-    // Only whitespace may precede `BEGIN` on its line, so that a commented-out block is ignored.
-    let text = String::from_utf8_lossy(bytes);
-    let mut lines = text.split(['\r', '\n']).peekable();
+) -> Result<Vec<Block>, Error> {
+    // Concatenated files may have a byte order mark in the middle.
+    let text = format!("\n{text}").replace('\u{feff}', "");
     let mut found = Vec::new();
-    while let Some(line) = lines.next() {
-        // Concatenated files may have a byte order mark in the middle.
-        let line = line.trim_start_matches('\u{feff}');
-        let label = line.trim_start().strip_prefix(BEGIN).and_then(|rest| rest.split_once("-----"));
-        let Some((label, _)) = label.filter(|(label, _)| is_wanted(label)) else { continue };
-        let body = std::iter::from_fn(|| lines.next_if(|line| !line.contains("-----")));
-        let body: String = body.flat_map(str::split_whitespace).collect();
-        let has_end =
-            lines.peek().is_some_and(|line| line.trim_start().starts_with(&format!("-----END {label}-----")));
-        let der = STANDARD.decode(body).ok().filter(|_| has_end);
-        found.push(PemBlock { label: label.to_owned(), der, is_indented: !line.starts_with(BEGIN) });
+    for (before, rest) in text.split(BEGIN).zip(text.split(BEGIN).skip(1)) {
+        if label(rest).is_some_and(is_wanted) {
+            // etcd ignores a block that does not start its line, so an operator may have disabled a CA by indenting it.
+            found.push(if before.ends_with(['\r', '\n']) { parse(rest) } else { Err(MISPLACED) });
+        }
     }
     if found.is_empty() {
-        return Err(Error::Missing {
-            file: file.to_string(),
-            wanted,
-            found: found_instead(&text, is_wanted),
-        });
+        return Err(Error::Missing { file: file.to_string(), wanted, found: found_instead(&text) });
     }
-    found.sort_by_key(|block| block.is_indented);
     Ok(found)
 }
 
-fn truncated(file: &NamedFile) -> Error {
-    Error::Damaged { file: file.to_string(), reason: TRUNCATED.to_owned() }
+/// Returns a block's label, given the text after `BEGIN`.
+fn label(rest: &str) -> Option<&str> {
+    Some(rest.lines().next()?.split_once("-----")?.0)
+}
+
+/// Parses a block, given the text after `BEGIN`. The parser's error is not shown, because it can quote a private key.
+fn parse(rest: &str) -> Block {
+    // etcd allows blank lines in a block, but the parser would take the lines before them for headers.
+    pem::parse(format!("{BEGIN}{rest}").replace(['\r', '\n'], " ")).or(Err(TRUNCATED))
+}
+
+/// Returns the first block that starts its line.
+fn first(blocks: Vec<Block>) -> Block {
+    blocks.into_iter().find(|block| *block != Err(MISPLACED)).unwrap_or(Err(MISPLACED))
+}
+
+pub(super) fn damaged(file: &NamedFile, reason: impl ToString) -> Error {
+    Error::Damaged { file: file.to_string(), reason: reason.to_string() }
 }
 
 /// Describes what a file contains instead of the expected PEM block, as a suffix for the error message.
-fn found_instead(text: &str, is_wanted: fn(&str) -> bool) -> String {
-    let labels = || text.split(BEGIN).skip(1).filter_map(|rest| Some(rest.split_once("-----")?.0));
-    match labels().next() {
-        _ if labels().any(is_wanted) => ": other text precedes BEGIN on the same line".to_owned(),
+fn found_instead(text: &str) -> String {
+    match text.split(BEGIN).skip(1).find_map(label) {
         Some(label) if label.starts_with(['E', 'O', 'R', 'X']) => {
             format!(", but an {}", label.to_lowercase())
         }
@@ -212,10 +210,6 @@ fn found_instead(text: &str, is_wanted: fn(&str) -> bool) -> String {
         None if text.trim().is_empty() => ": it is empty".to_owned(),
         None => String::new(),
     }
-}
-
-fn contains(bytes: &[u8], text: &str) -> bool {
-    String::from_utf8_lossy(bytes).contains(text)
 }
 
 /// Reads the raw contents of a file that holds certificates, revocation lists, a key or a secret.
@@ -229,14 +223,4 @@ pub fn read(file: &NamedFile) -> Result<Vec<u8>, Error> {
         return Err(Error::TooLong { file: file.to_string(), bytes });
     }
     fs::read(&file.path).map_err(failed)
-}
-
-/// Strips a byte order mark, and converts UTF-16 to ASCII, because Windows saves text in those forms. Dropping the zero
-/// bytes is enough, since PEM is pure ASCII.
-pub(crate) fn as_utf8(mut bytes: Vec<u8>) -> Vec<u8> {
-    match bytes.as_slice() {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => bytes[2..].iter().copied().filter(|byte| *byte != 0).collect(),
-        [0xef, 0xbb, 0xbf, ..] => bytes.split_off(3),
-        _ => bytes,
-    }
 }

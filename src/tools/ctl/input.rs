@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Stdin};
 use std::os::unix::ffi::OsStringExt;
 
+use encoding_rs::{Encoding, UTF_8};
 use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
 
@@ -33,7 +34,7 @@ impl InputLines {
                 let read = input.read_until(b'\n', &mut line);
                 // Discard a last line that has no newline, because it may be truncated.
                 let is_end = read.is_ok() && line.pop() != Some(b'\n');
-                let line = read.and_then(|_| if number == 1 { terminal::strip_bom(line) } else { Ok(line) });
+                let line = read.and_then(|_| if number == 1 { strip_bom(line) } else { Ok(line) });
                 parts -= usize::from(line.as_ref().is_ok_and(|line| trim(line).is_empty()));
                 if is_end || sender.blocking_send(line).is_err() {
                     return;
@@ -62,6 +63,16 @@ impl InputLines {
     /// Returns the first line with text after the last part, if one has already arrived.
     pub(super) async fn leftover(mut self) -> CtlResult<Option<Vec<u8>>> {
         self.0.recv().await.transpose().exit_with(INVALID_INPUT)
+    }
+}
+
+/// Removes the UTF-8 byte order mark that Windows editors put at the start of a file. The line is not decoded, because
+/// keys and values may be any bytes.
+fn strip_bom(mut line: Vec<u8>) -> io::Result<Vec<u8>> {
+    match Encoding::for_bom(&line) {
+        None => Ok(line),
+        Some((encoding, length)) if encoding == UTF_8 => Ok(line.split_off(length)),
+        Some(_) => Err(io::Error::other("the input is UTF-16; save it as UTF-8")),
     }
 }
 

@@ -165,12 +165,13 @@ async fn a_quorum_is_enough_for_the_setup() {
 
 #[tokio::test]
 async fn bad_files_are_refused_before_any_change() {
-    let files: [(&[u8], &str); 7] = [
+    let files: [(&[u8], &str); 8] = [
         (b"", "it is empty"),
         (b"\xef\xbb\xbf \r\n", "it is empty"),
         (b"secret\nmore\n", "it has multiple lines"),
         (b"secret \n", "whitespace"),
-        (b"\xff\xfes\0e\0", "not UTF-8"),
+        (b"secret\xe9\n", "not UTF-8"),
+        (b"\xff\xfes\0\0\xd8", "not UTF-8"),
         (b"s\0e\0", "not UTF-8"),
         (&[b's'; 73], "longer than 72 bytes"),
     ];

@@ -114,7 +114,7 @@ const REFUSED: &[(&str, &str)] = &[
         "line 2: the line is indented with a tab: YAML needs spaces",
     ),
     ("{\n  // a name\n  \"name\": \"one\"\n}\n", "line 2: a comment begins with #"),
-    ("name: one\0", "the file contains NUL bytes: save it as UTF-8"),
+    ("name: one\0", "line 1: the file is not UTF-8: save it in that encoding"),
     (
         "grpc-keepalive-interval: soon\n",
         "line 1: invalid value \"soon\" for grpc-keepalive-interval: it must be a duration with a unit, such as 10s or \

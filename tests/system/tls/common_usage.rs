@@ -105,7 +105,7 @@ async fn a_truncated_ca_is_skipped() {
         assert!(binary != decklog_program() || log.contains("skipping malformed certificates"), "{log}");
     }
     let commented: String = good.lines().map(|line| format!("# {line}\n")).collect();
-    for (text, why) in [(truncated, "a PEM block is truncated"), (commented, "contains no certificate")] {
+    for (text, why) in [(truncated, "a PEM block is truncated"), (commented, "text precede BEGIN")] {
         fs::write(authority.file("bundle.crt"), text).expect("written");
         let refused = startup_error(&with_tls(decklog_program(), &authority, &[&flag]).0);
         assert!(refused.contains(why), "{refused}");
@@ -113,17 +113,53 @@ async fn a_truncated_ca_is_skipped() {
 }
 
 #[test]
-fn a_truncated_revocation_list_is_refused() {
+fn a_malformed_revocation_list_is_refused() {
     let (_dir, authority) = authority();
     authority.revoke(&[2]);
     let good = openssl(&authority.file(""), "crl -inform DER -in crl.der");
     let flag = format!("--client-crl-file={}", authority.file("crl.pem"));
     let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
-    // The second list is read even if the first one has no final newline.
-    for first in [good.as_str(), good.trim_end()] {
-        fs::write(authority.file("crl.pem"), format!("{first}{}", &good[..100])).expect("written");
+    let utf16: Vec<u8> = format!("\u{feff}{good}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let der = fs::read(authority.file("crl.der")).expect("the file exists");
+    let (unterminated, good) = (good.trim_end().as_bytes(), good.as_bytes());
+    for (parts, why) in [
+        ([good, &good[..100]], "a PEM block is truncated"),
+        ([&good[..100], good], "a PEM block is truncated"),
+        ([unterminated, &good[..100]], "a PEM block is truncated"),
+        ([good, &good[20..]], "a list is truncated"),
+        ([good, &utf16], "another encoding"),
+        ([&utf16, good], "another encoding"),
+        ([b" ", good], "text precede BEGIN"),
+        ([&der, &der[..50]], "is damaged"),
+    ] {
+        fs::write(authority.file("crl.pem"), parts.concat()).expect("written");
         let refused = startup_error(&with_tls(decklog_program(), &authority, &[&flag, &trust]).0);
-        assert!(refused.contains("a PEM block is truncated"), "{refused}");
+        assert!(refused.contains(why), "{why}: {refused}");
+    }
+}
+
+#[tokio::test]
+async fn every_revocation_list_in_a_file_applies() {
+    let (_dir, authority) = authority();
+    let list = |serials: &[u64]| {
+        authority.revoke(serials);
+        let der = fs::read(authority.file("crl.der")).expect("the file exists");
+        (der, openssl(&authority.file(""), "crl -inform DER -in crl.der -text"))
+    };
+    let ((empty_der, empty), (der, text)) = (list(&[]), list(&[2]));
+    let block = &text[text.find("-----BEGIN").expect("a block")..];
+    let flag = format!("--client-crl-file={}", authority.file("lists"));
+    let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
+    for (content, is_accepted) in [
+        (empty.repeat(2).into_bytes(), true),
+        (format!("{empty}{text}").into_bytes(), false),
+        (format!("{}{block}", empty.trim_end()).into_bytes(), false),
+        ([empty_der, der].concat(), false),
+    ] {
+        fs::write(authority.file("lists"), content).expect("written");
+        let (launch, url) = with_tls(decklog_program(), &authority, &[&flag, &trust]);
+        let _server = Server::launch(launch).await;
+        assert_eq!(get(&url, &client_tls(&authority, "client")).await.is_ok(), is_accepted);
     }
 }
 
@@ -183,12 +219,11 @@ async fn unusual_clients_connect_or_are_explained() {
 }
 
 #[test]
-fn pem_files_with_extra_text_or_indentation_are_read() {
+fn pem_files_with_extra_text_are_read_or_explained() {
     let (_dir, authority) = authority();
     let names = ["ca.crt", "client.crt", "client.key"];
     let [ca, certificate, key] =
         names.map(|name| fs::read_to_string(authority.file(name)).expect("it exists"));
-    let indented = |text: &str| text.lines().map(|line| format!("    {line}\n")).collect::<String>();
     let load_error = |texts: [String; 3]| {
         names
             .iter()
@@ -197,17 +232,17 @@ fn pem_files_with_extra_text_or_indentation_are_read() {
         client_tls(&authority, "client").load().err().map(|error| error.to_string()).unwrap_or_default()
     };
     assert_eq!(load_error([&ca, &certificate, &key].map(|text| format!("0 s:CN = a\n{text}"))), "");
-    assert_eq!(load_error([&ca, &certificate, &key].map(|text| indented(text))), "");
+    assert_eq!(load_error([&ca, &certificate, &key].map(|text| text.replace('\n', "\r\n\r\n"))), "");
+    assert_eq!(load_error([ca.clone(), certificate.clone(), format!("# {key}{key}")]), "");
     let with_ca = |text: String| load_error([text, certificate.clone(), key.clone()]);
     for label in ["X509 CERTIFICATE", "TRUSTED CERTIFICATE"] {
         assert_eq!(with_ca(ca.replace("CERTIFICATE", label)), "");
     }
     let rejected = openssl(&authority.file(""), "x509 -in ca.crt -trustout -addreject serverAuth");
     assert!(with_ca(rejected).contains("has OpenSSL's trust settings"));
-    assert!(
-        with_ca(format!("ca: {ca}"))
-            .ends_with("contains no certificate: other text precedes BEGIN on the same line")
-    );
+    for prefix in ["ca: ", "    "] {
+        assert!(with_ca(format!("{prefix}{ca}")).ends_with("text precede BEGIN on its line; remove them"));
+    }
 }
 
 /// etcd ignores an indented PEM block, so an operator may have indented a CA to disable it.
@@ -218,7 +253,8 @@ async fn an_indented_ca_among_others_is_not_trusted() {
         [&authority, &other].map(|one| fs::read_to_string(one.file("ca.crt")).expect("it exists"));
     let (launch, url) = with_tls(decklog_program(), &authority, &[]);
     let _server = Server::launch(launch).await;
-    for (text, is_trusted) in [(format!(" {correct_ca}"), true), (format!(" {correct_ca}{other_ca}"), false)]
+    for (text, is_trusted) in
+        [(format!("{correct_ca} {other_ca}"), true), (format!(" {correct_ca}{other_ca}"), false)]
     {
         fs::write(authority.file("ca.crt"), text).expect("written");
         assert_eq!(get(&url, &client_tls(&authority, "client")).await.is_ok(), is_trusted);
