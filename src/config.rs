@@ -13,7 +13,6 @@ mod build;
 mod command_line;
 mod commands;
 mod corruption;
-mod diagnosis;
 mod discovery;
 mod document;
 mod duration;

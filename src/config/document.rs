@@ -5,9 +5,10 @@ use std::fmt;
 use std::ops::Range;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
-use serde_saphyr::{DuplicateKeyPolicy, Spanned};
+use serde_saphyr::{DuplicateKeyPolicy, MessageFormatter, Spanned, UserMessageFormatter};
 
-use super::diagnosis;
+const SYNTAX: &str =
+    "write each setting as \"key: value\", align the keys, and quote values with punctuation";
 
 pub struct DocumentEntry {
     pub key: String,
@@ -49,7 +50,7 @@ pub fn read(text: &str) -> Result<Vec<DocumentEntry>, DocumentError> {
         budget: serde_saphyr::budget! { max_depth: 8, max_nodes: 10_000 },
     };
     let documents = serde_saphyr::from_multiple_with_options::<Spanned<DocumentNode>>(text, options);
-    let mut documents = documents.map_err(|error| diagnosis::explain(text, &error))?.into_iter();
+    let mut documents = documents.map_err(|error| syntax_error(&error))?.into_iter();
     let Some(document) = documents.next() else {
         return Ok(Vec::new());
     };
@@ -58,11 +59,19 @@ pub fn read(text: &str) -> Result<Vec<DocumentEntry>, DocumentError> {
     }
     let start = line(&document);
     let DocumentNode::Block(entries) = document.value else {
-        return Err(diagnosis::find_mistake(text, None)
-            .unwrap_or(DocumentError::at(start, "it must be a map of flag names to values")));
+        return Err(DocumentError::at(start, format!("it must be a map of flag names to values: {SYNTAX}")));
     };
     check_duplicate_keys(&entries)?;
     Ok(entries)
+}
+
+/// Converts the parser's error. Its message is cut at the first backtick, where it starts to quote the file, because
+/// the quoted text may be a password.
+fn syntax_error(error: &serde_saphyr::Error) -> DocumentError {
+    let message = UserMessageFormatter.format_message(error);
+    let cause = message.split('`').next().unwrap_or_default().trim_end_matches([' ', ':']);
+    let line = error.location().and_then(|location| u32::try_from(location.line()).ok());
+    DocumentError { line, what: format!("{cause}: {SYNTAX}") }
 }
 
 /// Rejects a key that is set twice. etcd silently uses the last value.

@@ -45,7 +45,7 @@ fn similar(name: &str, more: &[&'static str]) -> Option<&'static str> {
 }
 
 /// Converts a spelling such as `ETCD_DATA_DIR` or `--data_dir` to that of a flag name, `data-dir`.
-pub fn normalized(name: &str) -> String {
+fn normalized(name: &str) -> String {
     let normalized = name.trim().trim_start_matches('-').to_ascii_lowercase().replace('_', "-");
     normalized.strip_prefix("etcd-").map_or(normalized.clone(), str::to_owned)
 }

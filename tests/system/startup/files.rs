@@ -96,24 +96,6 @@ const REFUSED: &[(&str, &str)] = &[
     ("no-such-thing: 1\n", "line 1: unknown key \"no-such-thing\": keys must match the flag names in --help"),
     ("name: one\n\nwal-dir: x\nname: two\n", "line 4: \"name\" is already set on line 1: keep one of them"),
     ("name: one\n---\nname: two\n", "line 3: a second YAML document begins here: keep only one"),
-    ("name: [one\n", "line 1: unclosed bracket '['"),
-    ("- name\n- one\n", "line 1: it must be a map of flag names to values"),
-    (
-        "name:\u{a0}one\nwal-dir: x\n",
-        "line 1: \"name:\" is followed by a no-break space: replace it with an ordinary space",
-    ),
-    ("name:one\nwal-dir: x\n", "line 1: a space is missing after \"name:\""),
-    ("ETCD_NAME=one\nETCD_WAL_DIR=x\n", "line 1: write \"name: value\", not \"ETCD_NAME=value\""),
-    ("name: one: two\n", "line 1: a value that contains \": \" needs quotes"),
-    (
-        "name: one\n  wal-dir: x\n",
-        "line 2: the key begins in column 3, but the first key in column 1: align them",
-    ),
-    (
-        "client-transport-security:\n\tcert-file: c\n",
-        "line 2: the line is indented with a tab: YAML needs spaces",
-    ),
-    ("{\n  // a name\n  \"name\": \"one\"\n}\n", "line 2: a comment begins with #"),
     ("name: one\0", "line 1: the file is not UTF-8: save it in that encoding"),
     (
         "grpc-keepalive-interval: soon\n",
@@ -157,6 +139,29 @@ fn invalid_files_are_refused() {
     let output = run_in(dir.path(), decklog_program(), &[&flag], &[]);
     assert_refused(&output, &format!("cannot use the configuration file {path}: {line}"));
     assert_eq!(list_names(dir.path()), ["config"]);
+}
+
+#[test]
+fn syntax_errors_give_the_line_but_do_not_quote_the_file() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    for (text, cause) in [
+        ("name: [one\n", "line 1: unclosed bracket '['"),
+        ("- name\n- one\n", "line 1: it must be a map of flag names to values"),
+        ("ETCD_DISCOVERY_PASSWORD=secret\n", "line 1: it must be a map of flag names to values"),
+        (
+            "name: one\ndiscovery-password: secret: two\n",
+            "line 2: mapping values are not allowed in this context",
+        ),
+        ("name: one\ndiscovery-password: @secret\n", "line 2: unexpected character"),
+        ("name: one\ndiscovery-password: *secret\n", "line 2: reference to unknown value"),
+    ] {
+        fs::write(dir.path().join("config"), text).expect("the file can be written");
+        let line = format!(
+            "cannot use the configuration file config: {cause}: write each setting as \"key: value\", align the keys, \
+             and quote values with punctuation"
+        );
+        assert_refused(&run_in(dir.path(), decklog_program(), &["--config-file=config"], &[]), &line);
+    }
 }
 
 #[test]
