@@ -9,6 +9,7 @@ import shutil
 import statistics
 import subprocess
 import sys
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -88,7 +89,8 @@ class Benchmark:
     def read_backup(self, label: str, backup: Path, history: History) -> None:
         self.notes.append(f"{label}: {history.description}.")
         changes: list[str | Path] = [self.decklog, "backup", "changes", backup]
-        hour, namespace = [f"--since={history.since}", f"--until={history.since + HOUR}"], f"--namespace={NAMESPACE}"
+        since, until = (datetime.fromtimestamp(history.since + offset, UTC).isoformat() for offset in (0, HOUR))
+        hour, namespace = [f"--since={since}", f"--until={until}"], f"--namespace={NAMESPACE}"
         diff, whole = (
             self.measure(f"{label}: `--diff`, {name} ({count:,} changes)", [*changes, namespace, "--diff", *period],
                          {CHANGE: count, b"^GAP": 0})

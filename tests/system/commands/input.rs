@@ -42,12 +42,11 @@ async fn times_are_read_as_people_type_them() {
     backup.variables.push(("TZ".into(), "CET-1CEST,M3.5.0,M10.5.0/3".into()));
     for (typed, understood) in [
         ("2019-12-25T14:30:00Z", "2019-12-25 15:30:00.000000 +01:00"),
-        ("2019-12-25t14:30:00,25-05:00", "2019-12-25 20:30:00.250000 +01:00"),
+        ("2019-12-25t14:30:00.25-05:00", "2019-12-25 20:30:00.250000 +01:00"),
         ("2019-12-25 14:30", "2019-12-25 14:30:00.000000 +01:00"),
         (" 2019-07-01 14:30:05 ", "2019-07-01 14:30:05.000000 +02:00"),
         ("2019-12-25 14:30 UTC", "2019-12-25 15:30:00.000000 +01:00"),
         ("2019-12-25 14:30:00 +0200", "2019-12-25 13:30:00.000000 +01:00"),
-        ("2019-12-25", "2019-12-25 00:00:00.000000 +01:00"),
         ("14:30", " 14:30:00.000000 +0"),
         ("9:05", " 09:05:00.000000 +0"),
         ("Yesterday 14:30", " 14:30:00.000000 +0"),
@@ -55,13 +54,6 @@ async fn times_are_read_as_people_type_them() {
         ("13:31:05+05:30", ":01:05.000000 +0"),
         ("2019-12-25 14:30:00.5+00:00", "2019-12-25 15:30:00.500000 +01:00"),
         ("2019-12-25T14:30UTC", "2019-12-25 15:30:00.000000 +01:00"),
-        ("Sat Dec  5 14:30:00 UTC 2020", "2020-12-05 15:30:00.000000 +01:00"),
-        ("Sat Dec 26 02:30:00 PM UTC 2020", "2020-12-26 15:30:00.000000 +01:00"),
-        ("Sat 26 Dec 2020 02:30:00 PM +03", "2020-12-26 12:30:00.000000 +01:00"),
-        ("Sat 26 Dec 14:30:00 GMT 2020", "2020-12-26 15:30:00.000000 +01:00"),
-        ("Sat, 26 Dec 2020 14:30:00 -0500", "2020-12-26 20:30:00.000000 +01:00"),
-        ("1600000000", "2020-09-13 14:26:40.000000 +02:00"),
-        ("@1600000000.123456789", "2020-09-13 14:26:40.123456 +02:00"),
     ] {
         let result = backup.restore(&["--dry-run", "--time", typed]).await;
         // A time of day can be later than now. The refusal then shows how it was read.
@@ -75,7 +67,8 @@ async fn times_are_read_as_people_type_them() {
         "2019-12-25 14:30 CET",
         "99999999999y ago",
         "20261225",
-        "@",
+        "1600000000",
+        "2019-12-25",
         "14",
         "2019-12-25 14:30 Europe/Berlin",
         "é",
@@ -96,15 +89,12 @@ async fn a_named_time_zone_applies_or_the_time_is_refused() {
         backup.variables = vec![("TZ".into(), zone.into())];
         backup.restore(&local).await.fails_with(&["Wanted: 2020-01-05 21:06:53.000000 +01:00"]);
     }
-    // This name applies to the input, but times are printed in UTC.
-    backup.variables = vec![("TZ".into(), "posix/Europe/Berlin".into())];
-    backup.restore(&local).await.fails_with(&["Wanted: 2020-01-05 20:06:53.000000 +00:00"]);
     backup.variables = vec![("TZ".into(), "Europe/Berlim".into())];
     let refusal = ["TZ=Europe/Berlim is unknown"];
     backup.restore(&local).await.fails_with(&refusal);
     backup.run(&["open", "URL", local[1]]).await.fails_with(&refusal);
     backup.run(&["backup", "changes", "URL", "--since=yesterday 14:30"]).await.fails_with(&refusal);
-    for time in ["--time=2020-01-05 21:06:53 +01:00", "--time=10m ago", "--time=@1600000000"] {
+    for time in ["--time=2020-01-05 21:06:53 +01:00", "--time=10m ago"] {
         backup.restore(&["--dry-run", time]).await.fails_with(&["Wanted: "]);
     }
 }
@@ -212,7 +202,7 @@ async fn changes_explains_an_empty_result() {
     let whole = ["No matching changes in timeline 1 from revision 1 at ", " to revision 3 at "];
     changes("--prefix=b").await.succeeds_with(&whole);
     changes("--since=0s ago").await.succeeds_with(&["from revision 3 at ", " to revision 3 at "]);
-    changes("--since=2999-01-01").await.fails_with(&["that time is in the future"]);
+    changes("--since=2999-01-01 00:00").await.fails_with(&["that time is in the future"]);
     assert!(!changes("--prefix=a").await.succeeds_with(&["revision 3 "]).text.contains("No matching"));
 }
 

@@ -179,7 +179,7 @@ async fn an_invalid_source_fails_with_one_line_and_changes_nothing() {
     assert_both_fail("empty", "there is no backup");
     assert_both_fail(".", "specify the file, such as ./saved");
     assert_both_fail("missing", "No such file");
-    assert_both_fail("saved --time=@1", "this is a snapshot");
+    assert_both_fail("saved --time=2020-01-01T00:00Z", "this is a snapshot");
     assert!(sandbox.copy_dirs().is_empty());
     assert_eq!(target.metric("etcd_mvcc_put_total"), 0.0);
 }

@@ -130,7 +130,10 @@ async fn a_time_after_the_end_is_refused() {
     let undo = backup.restore(&["--time", &time, "--prefix=key", "--overwrite", "--into", &url]).await;
     undo.fails_with(&["the backup ends ", " before that time", "with --timeline 1 --revision 2"]);
     assert_eq!(super::state_of(&server).await.texts(), ["key=mistake"]);
-    backup.restore(&["--dry-run", "--time=2099-01-01"]).await.fails_with(&["that time is in the future"]);
+    backup
+        .restore(&["--dry-run", "--time=2099-01-01 00:00"])
+        .await
+        .fails_with(&["that time is in the future"]);
 }
 
 /// Runs a new cluster whose clock is three days behind, and writes revision 2. Returns the stopped member with its
