@@ -56,6 +56,7 @@ pub use setting::Setting;
 pub use signing::{SIGNING_METHODS, SigningKind, SigningMethod};
 pub(crate) use telemetry::{AuditConfig, RotationConfig, TelemetryConfig, TracingConfig};
 pub use tls::{AllowedNames, CertificateSource, KeyPair, NamedFile, Protocol, TlsConfig};
+pub(crate) use url::endpoint_url;
 pub use url::{BindAddress, Url, UrlError};
 
 /// The configuration of a server.

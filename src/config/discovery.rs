@@ -32,6 +32,7 @@ pub struct DiscoveryService {
     pub request_timeout: Duration,
     pub keepalive_time: Duration,
     pub keepalive_timeout: Duration,
+    /// Whether endpoints without a scheme use TLS. As in etcdctl, any TLS flag enables it.
     pub is_secure: bool,
     pub tls: TlsConfig,
     /// The user name and the password for the discovery service.
@@ -111,7 +112,11 @@ fn service(values: &Values) -> Result<DiscoveryService, Error> {
         request_timeout: values.duration("discovery-request-timeout"),
         keepalive_time: values.duration("discovery-keepalive-time"),
         keepalive_timeout: values.duration("discovery-keepalive-timeout"),
-        is_secure: !values.bool("discovery-insecure-transport"),
+        is_secure: !values.bool("discovery-insecure-transport")
+            || values.bool("discovery-insecure-skip-tls-verify")
+            || ["discovery-cacert", "discovery-cert"]
+                .into_iter()
+                .any(|flag| tls::file(values, flag).is_some()),
         tls: TlsConfig::of_client(
             tls::file(values, "discovery-cacert"),
             tls::key_pair(values, "discovery-cert", "discovery-key")?,

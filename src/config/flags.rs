@@ -253,7 +253,7 @@ const CLUSTERING: &[Flag] = &[
         "discovery-insecure-transport",
         Bool,
         "true",
-        "Disable TLS for discovery endpoints without a scheme",
+        "Disable TLS for discovery endpoints without a scheme or TLS flags",
     ),
     honoured(
         "discovery-insecure-skip-tls-verify",

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use super::Error;
 use super::values::Values;
+use super::{Error, endpoint_url};
 
 const DEFAULT_SLOW_REQUEST: Duration = Duration::from_millis(300);
 const DEFAULT_FILE_MEBIBYTES: u64 = 100;
@@ -148,12 +148,10 @@ fn tracing(values: &Values) -> Result<TracingConfig, Error> {
             values.invalid(SAMPLING_RATE, "it counts requests per million, so it must be at most 1000000")
         );
     }
-    let address = values.text(ADDRESS).trim();
-    let address = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
-    // As in Go, an address without a host means localhost.
-    let host = if address.starts_with(':') { "localhost" } else { "" };
-    let collector = format!("http://{host}{address}").parse::<http::Uri>().ok();
-    let collector = collector.filter(|uri| uri.port().is_some() && uri.path() == "/").ok_or_else(|| {
+    let collector = endpoint_url(values.text(ADDRESS), false).trim_end_matches('/').parse::<http::Uri>().ok();
+    let is_valid =
+        |uri: &http::Uri| uri.scheme_str() == Some("http") && uri.port().is_some() && uri.path() == "/";
+    let collector = collector.filter(is_valid).ok_or_else(|| {
         values.invalid(
             ADDRESS,
             "it must be a host and a port, such as localhost:4317; traces are sent without TLS",

@@ -164,6 +164,21 @@ impl fmt::Display for Url {
     }
 }
 
+/// Completes an endpoint to a URL, as etcd's client does. A missing scheme is `https` if `requests_tls` is set, and
+/// `http` otherwise. A missing host is `localhost`. The result is not validated.
+pub(crate) fn endpoint_url(endpoint: &str, requests_tls: bool) -> String {
+    let endpoint = endpoint.trim();
+    if let Some((scheme, path)) = endpoint.split_once(':')
+        && matches!(&*scheme.to_ascii_lowercase(), "unix" | "unixs")
+    {
+        return format!("{}:{path}", scheme.to_ascii_lowercase());
+    }
+    let default_scheme = if requests_tls { "https" } else { "http" };
+    let (scheme, address) = endpoint.split_once("://").unwrap_or((default_scheme, endpoint));
+    let host = if address.starts_with(':') { "localhost" } else { "" };
+    format!("{}://{host}{address}", scheme.to_ascii_lowercase())
+}
+
 /// Validates a URL's host, and removes the brackets around an IPv6 address.
 fn read_host<'a>(host: &'a str, port: u16, url: &str) -> Result<&'a str, UrlError> {
     if let Some(inner) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {

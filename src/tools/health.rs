@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::config::{Url, UrlError, parse_command_time};
+use crate::config::{Url, UrlError, endpoint_url, parse_command_time};
 use crate::net::client::{self, AccessArguments, printable, tls_failure};
 use crate::net::tls::{self, TlsArguments};
 use crate::net::{HttpConnection, Target, Tls};
@@ -120,7 +120,7 @@ async fn check_all(Options { timeout, output, access }: &Options) -> Result<Exit
 }
 
 async fn check(endpoint: &str, access: &AccessArguments, limit: Duration) -> Result<Url, Error> {
-    let url = endpoint_url(endpoint, access.requests_tls())?;
+    let url = Url::parse(&endpoint_url(endpoint, access.requests_tls()))?;
     let target = Target::of(url.as_str()).ok_or_else(|| UrlError::Scheme(endpoint.to_owned()))?;
     let target = target.with_server_name(access.server_name());
     // Load the TLS files only for a TLS URL. A container may set etcdctl's variables for another port, with files that
@@ -134,19 +134,6 @@ async fn check(endpoint: &str, access: &AccessArguments, limit: Duration) -> Res
         response.inspect(|_| tls_failure::record_connection()).inspect_err(tls_failure::record_error);
     check_response(&url, &response.map_err(|source| Error::Io { url: url.to_string(), source })?)?;
     Ok(url)
-}
-
-/// Parses an endpoint. As in etcdctl, the scheme is optional: it defaults to `https` if TLS flags are set, and to
-/// `http` if not.
-fn endpoint_url(endpoint: &str, asks_for_tls: bool) -> Result<Url, UrlError> {
-    match Url::parse(endpoint) {
-        Err(UrlError::Scheme(address)) if !address.contains("://") => {
-            let scheme = if asks_for_tls { "https" } else { "http" };
-            let host = if address.starts_with(':') { "localhost" } else { "" };
-            Url::parse(&format!("{scheme}://{host}{address}"))
-        }
-        parsed => parsed,
-    }
 }
 
 async fn get_health(target: &Target, tls: &Tls, dial_limit: Duration) -> std::io::Result<Response<Bytes>> {
@@ -179,8 +166,9 @@ mod tests {
 
     #[test]
     fn an_endpoint_without_a_scheme_follows_the_flags() {
-        let url =
-            |endpoint, asks_for_tls| endpoint_url(endpoint, asks_for_tls).map(|url| url.to_string()).ok();
+        let url = |endpoint, asks_for_tls| {
+            Url::parse(&endpoint_url(endpoint, asks_for_tls)).map(|url| url.to_string()).ok()
+        };
         assert_eq!(url("[::1]:2379", false).as_deref(), Some("http://[::1]:2379"));
         assert_eq!(url(" a:2379 ", true).as_deref(), Some("https://a:2379"));
         assert_eq!(url(":2379", false).as_deref(), Some("http://localhost:2379"));

@@ -4,9 +4,14 @@
 use std::path::Path;
 use std::process::Command;
 
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpListener;
+use tokio::time::timeout;
+
 use crate::support::captured::CapturedProcess;
+use crate::support::certificates::Authority;
 use crate::support::peers::{peer_or_skip, skip_on_this_machine};
-use crate::support::server::decklog_program;
+use crate::support::server::{Launch, decklog_program};
 use crate::support::until::LIMIT;
 
 /// Runs `discovery.sh` with three members of `binary`. Returns its output, or `None` if a tool is missing or namespaces
@@ -54,6 +59,29 @@ fn discovery_service_finds_all_members() {
     assert_eq!(output.lines().filter(|line| line.contains(", started, ")).count(), 3, "{output}");
     assert!(output.contains("discovery: cluster is full"), "{output}");
     assert!(output.ends_with("value\n"), "{output}");
+}
+
+/// Plaintext would reveal `--discovery-password`.
+#[tokio::test]
+async fn any_tls_flag_enables_tls_for_an_endpoint_without_a_scheme() {
+    const TLS_HANDSHAKE: u8 = 0x16;
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let ca = format!("--discovery-cacert={}", Authority::new(dir.path()).file("ca.crt"));
+    for (flag, is_tls) in [
+        ("--discovery-insecure-transport=true", false),
+        ("--discovery-insecure-transport=false", true),
+        ("--discovery-insecure-skip-tls-verify", true),
+        (&ca, true),
+    ] {
+        let service = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let endpoint = format!("--discovery-endpoints={}", service.local_addr().expect("an address"));
+        let flags = [flag, &endpoint, "--discovery-token=demo", "--initial-cluster="];
+        let launch = Launch::new(decklog_program(), &flags);
+        let _member = launch.spawn();
+        let first_byte = timeout(LIMIT, async { service.accept().await?.0.read_u8().await }).await;
+        let first_byte = first_byte.unwrap_or_else(|_| panic!("{flag}: {}", launch.log())).expect("a byte");
+        assert_eq!(first_byte == TLS_HANDSHAKE, is_tls, "{flag}");
+    }
 }
 
 /// Runs cases of `discovery/names.sh` with Decklog and with etcd.

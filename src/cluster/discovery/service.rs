@@ -57,10 +57,7 @@ pub async fn join(service: &DiscoveryService, id: MemberId, registration: &str) 
     loop {
         let mut failed = Vec::new();
         for endpoint in &service.endpoints {
-            let has_scheme = endpoint.contains("://") || endpoint.starts_with("unix");
-            let scheme = if service.is_secure { "https" } else { "http" };
-            let url = if has_scheme { endpoint.clone() } else { format!("{scheme}://{endpoint}") };
-            let Some(target) = Target::of(&url) else {
+            let Some(target) = Target::from_endpoint(endpoint, service.is_secure) else {
                 return Err(Error::Service(format!("{endpoint:?} is not a valid endpoint")));
             };
             let joined = async {

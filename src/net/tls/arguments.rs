@@ -6,7 +6,7 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 
 use super::{Error, Tls};
-use crate::config::{KeyPair, NamedFile, Setting, TlsConfig};
+use crate::config::{KeyPair, NamedFile, Setting, TlsConfig, endpoint_url};
 use crate::net::Target;
 
 #[derive(Args, Clone, Debug, Default)]
@@ -69,19 +69,11 @@ impl Target {
     /// the others, the scheme decides. Returns `None` for an unknown scheme, so that a typo does not result in a
     /// plaintext connection.
     pub(crate) fn from_endpoint(endpoint: &str, requests_tls: bool) -> Option<Self> {
-        let (endpoint, secure) = (endpoint.trim(), if requests_tls { "s" } else { "" });
-        let (scheme, rest) = endpoint.split_once(':').unwrap_or_default();
-        match scheme.to_ascii_lowercase().as_str() {
-            "unix" => Self::of(&format!("unix{secure}:{rest}")),
-            "unixs" => Self::of(&format!("unixs:{rest}")),
-            // As in Go, a port without a host means localhost.
-            scheme @ ("http" | "https") if rest.starts_with("//:") => {
-                Self::of(&format!("{scheme}://localhost{}", &rest[2..]))
-            }
-            scheme @ ("http" | "https") => Self::of(&format!("{scheme}:{rest}")),
-            _ if endpoint.contains("://") => None,
-            _ if endpoint.starts_with(':') => Self::of(&format!("http{secure}://localhost{endpoint}")),
-            _ => Self::of(&format!("http{secure}://{endpoint}")),
+        let url = endpoint_url(endpoint, requests_tls);
+        match url.split_once(':')? {
+            ("unix", path) if requests_tls => Self::of(&format!("unixs:{path}")),
+            ("http" | "https" | "unix" | "unixs", _) => Self::of(&url),
+            _ => None,
         }
     }
 }

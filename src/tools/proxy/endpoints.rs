@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use crate::config::Url;
+use crate::config::{Url, endpoint_url};
 use crate::net::{Target, srv};
 
 /// An endpoint that does not respond within this time counts as failed.
@@ -198,9 +198,7 @@ impl Endpoint {
 /// Checks whether an endpoint has a valid port or a socket path. Without this check, a mistyped port would silently
 /// mean port 80.
 fn has_port_or_path(endpoint: &str) -> bool {
-    let address = endpoint.split_once("://").map_or(endpoint, |(_, address)| address);
-    let host = if address.starts_with(':') { "localhost" } else { "" };
-    Url::parse(endpoint).is_ok() || Url::parse(&format!("http://{host}{address}")).is_ok()
+    Url::parse(&endpoint_url(endpoint, false)).is_ok()
 }
 
 /// Checks whether a connection to `address` would arrive at a listener that is bound to `listener`.
