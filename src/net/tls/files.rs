@@ -133,9 +133,10 @@ pub fn revocation_lists(file: &NamedFile) -> Result<Vec<CertificateRevocationLis
     let lists: Result<Vec<_>, _> =
         blocks(file, &text, "revocation list", |label| label == "X509 CRL")?.into_iter().collect();
     let lists = lists.map_err(|defect| damaged(file, defect))?;
-    // A list that lost its `BEGIN` line, or was appended in another encoding, looks like text between the blocks.
+    // A list that lost its `BEGIN` line, or was appended in DER or another encoding, looks like text between the blocks.
     let markers = String::from_utf8_lossy(&bytes).replace('\0', "").matches("X509 CRL-----").count();
-    if markers != 2 * lists.len() {
+    let has_binary = text.contains(|letter: char| letter.is_control() && !letter.is_whitespace());
+    if has_binary || markers != 2 * lists.len() {
         return Err(damaged(
             file,
             "a list is truncated, or in another encoding than the others; copy the lists again",

@@ -129,6 +129,8 @@ fn a_malformed_revocation_list_is_refused() {
         ([good, &good[20..]], "a list is truncated"),
         ([good, &utf16], "another encoding"),
         ([&utf16, good], "another encoding"),
+        ([&der, good], "is damaged"),
+        ([good, &der], "another encoding"),
         ([b" ", good], "text precede BEGIN"),
         ([&der, &der[..50]], "is damaged"),
     ] {
