@@ -5,7 +5,6 @@ pub(crate) mod capacity;
 pub(crate) mod clock;
 pub(crate) mod descriptors;
 pub(crate) mod etcd_url;
-pub(crate) mod hex;
 pub mod ids;
 pub(crate) mod inbox;
 pub(crate) mod long_work;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
+use data_encoding::HEXLOWER;
 
 pub const MIB: f64 = (1 << 20) as f64;
 /// The unit of times in /proc, on every Linux.
@@ -21,7 +22,7 @@ fn read(path: &str) -> Result<String, String> {
 /// The first eight hex digits of the file's SHA-256, which tell two builds of one version apart.
 fn short_checksum(path: &str) -> Result<String, String> {
     let bytes = std::fs::read(path).map_err(|error| format!("{path}: {error}"))?;
-    Ok(digest(&SHA256, &bytes).as_ref()[..4].iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(HEXLOWER.encode(&digest(&SHA256, &bytes).as_ref()[..4]))
 }
 
 /// The date, the build, the machine, and its load in the last minute.

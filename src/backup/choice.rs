@@ -7,10 +7,10 @@
 //! was shown.
 
 use aws_lc_rs::digest::{SHA256, digest};
+use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
 use super::{MAX_KNOWN_REVISION, REVISION_STEP, RestorePoint, RestoreTarget, describe_point};
-use crate::base::hex::hex;
 
 /// Added to a restored cluster's start revision if an unreadable timeline may have higher revisions than are known.
 /// Each restore raises the revision, and this amount covers 500 restores.
@@ -155,7 +155,7 @@ impl BackupSummary {
             let (cluster, unread) = (timeline.cluster.unwrap_or(0), timeline.unread_segments);
             text += &format!(" {} {cluster} {index} {term} {revision} {unread}", timeline.number);
         }
-        hex(&digest(&SHA256, text.as_bytes()).as_ref()[..4])
+        HEXLOWER.encode(&digest(&SHA256, text.as_bytes()).as_ref()[..4])
     }
 
     /// Returns the parameters for restoring a new cluster from `point` of `timeline`, including the revision at which

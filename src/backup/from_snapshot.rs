@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, HashMap};
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use prost::Message;
 
 use super::full_backup::PART_BYTES;
 use super::object::StoredObject;
 use super::records::{self, Effect};
 use super::{Archive, Error, FullBackup, ObjectDefect, Segment, names};
-use crate::base::hex::hex;
 use crate::base::ids::FullRevision;
 use crate::state::auth::UserDirectory;
 use crate::state::etcd_files::Restore;
@@ -137,7 +137,7 @@ impl SnapshotBase {
                 return Err(Error::damaged("the snapshot", format!("revision {} is out of order", at.main)));
             }
             emit_part(&mut part, 1)?;
-            Ok(hex(hash.finish().as_ref()))
+            Ok(HEXLOWER.encode(hash.finish().as_ref()))
         })
     }
 

@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
 use super::object::{self, StoredObject};
 use super::records::{self, Effect, RestorePoint};
 use super::{Archive, Error, ObjectDefect, Segment, names};
-use crate::base::hex::hex;
 use crate::base::ids::FullRevision;
 use crate::base::yielding::yield_cpu;
 use crate::state::mvcc::etcd_pair;
@@ -119,7 +119,7 @@ impl EffectHash {
     }
 
     pub fn finish(self) -> String {
-        hex(self.context.finish().as_ref())
+        HEXLOWER.encode(self.context.finish().as_ref())
     }
 }
 
@@ -172,7 +172,7 @@ fn encode(mut state: SnapshotSource, on_part: &mut PartSink<'_>) -> Result<Strin
     }
     drop(state);
     emit_part(&mut part, 1)?;
-    Ok(hex(hash.finish().as_ref()))
+    Ok(HEXLOWER.encode(hash.finish().as_ref()))
 }
 
 /// Checks whether retrying a failed write may succeed. A full disk is not transient: it stays full until the backup is

@@ -10,10 +10,10 @@ use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use encoding_rs::UTF_8;
 
 use super::Error;
-use crate::base::hex::hex;
 
 const KEY_BYTES: usize = 32;
 /// Limits how much of a key file is read, in case the path refers to an endless device. Real key files are far smaller.
@@ -60,10 +60,10 @@ impl BackupKeys {
 }
 
 fn decode(line: &str) -> Option<[u8; KEY_BYTES]> {
-    let digits: Option<Vec<u8>> = line.chars().map(|digit| Some(digit.to_digit(16)? as u8)).collect();
-    let bytes = match digits.filter(|digits| digits.len() == 2 * KEY_BYTES) {
-        Some(digits) => digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect(),
-        None => STANDARD.decode(line).ok()?,
+    let bytes = if line.len() == 2 * KEY_BYTES {
+        HEXLOWER_PERMISSIVE.decode(line.as_bytes()).ok()?
+    } else {
+        STANDARD.decode(line).ok()?
     };
     bytes.try_into().ok()
 }
@@ -71,7 +71,7 @@ fn decode(line: &str) -> Option<[u8; KEY_BYTES]> {
 impl BackupKey {
     fn new(secret: [u8; KEY_BYTES]) -> Self {
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &secret), b"decklog backup key id");
-        Self { secret, id: hex(&tag.as_ref()[..8]) }
+        Self { secret, id: HEXLOWER.encode(&tag.as_ref()[..8]) }
     }
 
     /// Returns an ID that identifies the key without revealing it.

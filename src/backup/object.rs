@@ -10,12 +10,12 @@ use std::io::{self, Write};
 
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::key::BackupKeys;
 use super::{Error, ObjectDefect};
-use crate::base::hex::hex;
 
 /// Maximum size of a backup object, and of its decompressed content. It exceeds the size of the largest command in the
 /// raft log.
@@ -62,7 +62,7 @@ pub(super) fn seal(
     keys: &BackupKeys,
 ) -> (Bytes, String) {
     let bytes = chunks.iter().map(|chunk| chunk.len()).sum();
-    let (key, salt) = (keys.active(), hex(&rand::random::<[u8; 32]>()));
+    let (key, salt) = (keys.active(), HEXLOWER.encode(&rand::random::<[u8; 32]>()));
     let encryption = key.map(|key| Encryption { key: key.id().to_owned(), salt: salt.clone() });
     let header = serde_json::to_string(&ObjectHeader { name: name.to_owned(), bytes, encryption, about });
     let mut object = format!("{MAGIC}{FORMAT}\n{}\n", header.expect("a head is valid JSON")).into_bytes();
@@ -74,7 +74,7 @@ pub(super) fn seal(
     }
     let checksum = digest(&SHA256, &object);
     object.extend_from_slice(checksum.as_ref());
-    (object.into(), hex(checksum.as_ref()))
+    (object.into(), HEXLOWER.encode(checksum.as_ref()))
 }
 
 fn compress(chunks: &[&[u8]], bytes: usize, out: &mut Vec<u8>) -> io::Result<()> {
@@ -109,7 +109,7 @@ impl<A: DeserializeOwned> StoredObject<A> {
             return Err(ObjectDefect::Swapped(named.name).at(name));
         }
         let (header, body_start) = (decode(name, second)?, first.len() + second.len());
-        Ok(Self { header, bytes, body_start, digest: hex(&checksum) })
+        Ok(Self { header, bytes, body_start, digest: HEXLOWER.encode(&checksum) })
     }
 
     /// Returns the header metadata specific to this kind of object. In an encrypted object, it is authenticated only

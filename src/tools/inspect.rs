@@ -14,9 +14,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::Parser;
+use data_encoding::HEXLOWER;
 use serde_json::{Value, json};
 
-use crate::base::hex::hex;
 use crate::base::ids::FullRevision;
 use crate::state::command;
 use crate::state::members::SIZE_KEY;
@@ -295,7 +295,7 @@ impl Report {
                     writeln!(self.text, "{}: {}", key.escape_ascii(), value.escape_ascii())?;
                 }
                 Table::Member if key.len() == 9 => {
-                    writeln!(self.text, "{}: permanently removed", hex(&key[1..]))?
+                    writeln!(self.text, "{}: permanently removed", HEXLOWER.encode(&key[1..]))?
                 }
                 Table::Member => match <Member as prost::Message>::decode(value) {
                     Ok(member) => writeln!(
@@ -309,11 +309,15 @@ impl Report {
                     )?,
                     Err(error) => {
                         self.damaged = true;
-                        writeln!(self.text, "{}: DAMAGED: {error}", hex(&key))?;
+                        writeln!(self.text, "{}: DAMAGED: {error}", HEXLOWER.encode(&key))?;
                     }
                 },
-                Table::Lease => writeln!(self.text, "{}: ttl and remaining {}", hex(&key), numbers(&value))?,
-                Table::Alarm | Table::Auth => writeln!(self.text, "{}: {}", hex(&key), hex(&value))?,
+                Table::Lease => {
+                    writeln!(self.text, "{}: ttl and remaining {}", HEXLOWER.encode(&key), numbers(&value))?
+                }
+                Table::Alarm | Table::Auth => {
+                    writeln!(self.text, "{}: {}", HEXLOWER.encode(&key), HEXLOWER.encode(&value))?
+                }
             }
         }
         Ok(())

@@ -6,13 +6,13 @@ use std::fmt;
 use std::path::{Path, absolute};
 use std::time::{Duration, Instant};
 
+use data_encoding::HEXLOWER;
 use tokio::task::spawn_blocking;
 
 use crate::backup::{
     self, Archive, BackupSummary, RestoreCandidate, RestoreChoice, RestoreTarget, Timeline, TimelineEnd,
     describe_point, format_interval, format_time, records,
 };
-use crate::base::hex::hex;
 use crate::base::system::is_mount_point;
 use crate::cluster::start::{BackupContent, BackupEnd, unix_millis};
 use crate::config::{BackupLocation, Config, RestoreSource};
@@ -315,7 +315,7 @@ fn snapshot_file(source: &RestoreSource) -> Option<&Path> {
 /// Verifies a snapshot file, and returns its digest and revision.
 fn identify(file: &Path) -> Result<(String, i64), Error> {
     let digest = etcd_files::checked_digest(file, &mut |_| {})?;
-    Ok((hex(&digest), Restore::open(file, None)?.revision().0))
+    Ok((HEXLOWER.encode(&digest), Restore::open(file, None)?.revision().0))
 }
 
 impl Listing {

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use aws_lc_rs::digest::{SHA256, digest};
+use data_encoding::HEXLOWER;
 
 use super::{Backup, OTHER_KEY, fixture, put};
 use crate::support::server::Server;
@@ -38,8 +39,7 @@ fn rewrite(path: &Path, change: impl FnOnce(&[u8]) -> Vec<u8>) -> [String; 2] {
     let old = &bytes[..bytes.len() - 32];
     let new = change(old);
     fs::write(path, [&new[..], digest(&SHA256, &new).as_ref()].concat()).expect("the object can be written");
-    [old, &new]
-        .map(|object| digest(&SHA256, object).as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+    [old, &new].map(|object| HEXLOWER.encode(digest(&SHA256, object).as_ref()))
 }
 
 /// Replaces text in an object's header, and updates the digest. Returns the old and new digests.
