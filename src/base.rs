@@ -5,6 +5,7 @@ pub(crate) mod capacity;
 pub(crate) mod clock;
 pub(crate) mod descriptors;
 pub(crate) mod etcd_url;
+pub(crate) mod go_syntax;
 pub mod ids;
 pub(crate) mod inbox;
 pub(crate) mod long_work;

@@ -1,10 +1,14 @@
 //! Checks whether etcd can parse a peer URL. An etcd member panics when it applies a URL that it cannot parse, and
 //! again at every restart.
 
+use super::go_syntax::invalid_escape;
+
 /// Returns whether Go's `url.Parse` accepts a URL that Decklog has accepted. Doubtful cases return `false`.
 pub(crate) fn etcd_can_parse(url: &str) -> bool {
     let Some((_scheme, rest)) = url.split_once(':') else { return false };
-    if rest.contains(|c: char| c.is_ascii_control() || matches!(c, '?' | '#')) || !has_valid_escapes(rest) {
+    if rest.contains(|c: char| c.is_ascii_control() || matches!(c, '?' | '#'))
+        || invalid_escape(rest.as_bytes()).is_some()
+    {
         return false;
     }
     let Some(rest) = rest.strip_prefix("//") else { return true };
@@ -28,9 +32,4 @@ fn is_address(address: &str) -> bool {
 
 fn is_unreserved(c: char) -> bool {
     c.is_ascii_alphanumeric() || "-._~".contains(c)
-}
-
-fn has_valid_escapes(text: &str) -> bool {
-    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    text.split('%').skip(1).all(is_escape)
 }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use super::Error;
 use super::values::Values;
-use super::{Error, form};
+use crate::base::go_syntax::parse_bool;
 
 const GATES: &str = "feature-gates";
 
@@ -37,7 +38,7 @@ pub(super) fn build(values: &mut Values) -> Result<CorruptionConfig, Error> {
             }
         };
         let invalid = || values.invalid(GATES, format!("use {name}=true or {name}=false"));
-        *is_on = Some(form::boolean(value.trim()).ok_or_else(invalid)?);
+        *is_on = Some(parse_bool(value.trim()).ok_or_else(invalid)?);
     }
     let flag = "compact-hash-check-time";
     let compaction_interval = values.duration(flag);

@@ -3,6 +3,7 @@
 use super::flags::{Flag, Kind};
 use super::number::{self, NumberError};
 use super::{Url, UrlError, duration, size};
+use crate::base::go_syntax::parse_bool;
 
 /// The units of numeric flags, for error messages. Flags that end in `-bytes` are not listed, because their name gives
 /// the unit.
@@ -18,7 +19,7 @@ const UNITS: [(&str, &str); 4] = [
 pub fn check(flag: &Flag, value: &str) -> Result<(), String> {
     let fault = match flag.kind {
         Kind::Text | Kind::Unread => return Ok(()),
-        Kind::Bool if boolean(value).is_some() => return Ok(()),
+        Kind::Bool if parse_bool(value).is_some() => return Ok(()),
         Kind::Bool => "it must be true or false".to_owned(),
         Kind::Unsigned | Kind::Signed => match number::parse(value) {
             Ok(number) if flag.kind == Kind::Signed && i64::try_from(number).is_ok() => return Ok(()),
@@ -41,15 +42,6 @@ pub fn check(flag: &Flag, value: &str) -> Result<(), String> {
         },
     };
     Err(fault)
-}
-
-/// Reads a boolean as Go's `strconv.ParseBool` does.
-pub fn boolean(text: &str) -> Option<bool> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
-        _ => None,
-    }
 }
 
 /// Parses a comma-separated list of URLs. As in etcd, the result is sorted and has no duplicates.

@@ -8,6 +8,7 @@ use percent_encoding::percent_decode_str;
 
 use super::values::Values;
 use super::{Error, duration, size};
+use crate::base::go_syntax::invalid_escape;
 use crate::base::prefix_quota::{PrefixQuotas, QuotaLimit, QuotaRule, QuotaUnit};
 
 pub(super) fn prefix_quotas(values: &Values) -> Result<Option<Arc<PrefixQuotas>>, Error> {
@@ -60,7 +61,6 @@ fn add_rule(rules: &mut BTreeMap<Vec<u8>, QuotaRule>, text: &str) -> Result<(), 
 /// Decodes a percent-encoded key prefix. Characters that are most likely a mistake are rejected, because a rule that
 /// matches no key would limit nothing.
 fn parse_prefix(text: &str) -> Result<Vec<u8>, &'static str> {
-    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     if text.contains('*') {
         Err(
             "a * must be the entire last segment, followed by a slash, as in /registry/*/; escape a literal * \
@@ -68,7 +68,7 @@ fn parse_prefix(text: &str) -> Result<Vec<u8>, &'static str> {
         )
     } else if text.contains(|letter: char| letter.is_whitespace() || "\"'$".contains(letter)) {
         Err("the prefix contains a space, a quote or a $: remove it, or use an escape such as %20")
-    } else if !text.split('%').skip(1).all(is_escape) {
+    } else if invalid_escape(text.as_bytes()).is_some() {
         Err("a % needs two hexadecimal digits; escape a literal percent sign as %25")
     } else {
         Ok(percent_decode_str(text).collect())

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::flags::{self, Flag, FlagEffect, Kind, Successor};
 use super::setting::Setting;
 use super::{Error, Url, duration, form, hint, number};
+use crate::base::go_syntax::parse_bool;
 
 /// Flags that only a member's first startup reads, as in etcd. The discovery flags are treated the same way.
 const BOOTSTRAP_FLAGS: [&str; 3] = ["initial-cluster", "initial-cluster-state", "initial-cluster-token"];
@@ -110,7 +111,7 @@ impl Values {
     fn pass_to_successor(&mut self, old: &str, successor: Successor, given: Given) -> Result<(), Error> {
         let Given { value, setting } = given;
         let new = |flag: &str| setting.sibling(flag);
-        let is_on = form::boolean(&value) == Some(true);
+        let is_on = parse_bool(&value) == Some(true);
         match successor {
             Successor::Flag(flag) => {
                 let mut warning = format!("{setting} is deprecated: use {}", new(flag));
@@ -192,7 +193,7 @@ impl Values {
     }
 
     pub fn bool(&self, name: &'static str) -> bool {
-        form::boolean(self.text(name)) == Some(true)
+        parse_bool(self.text(name)) == Some(true)
     }
 
     pub fn unsigned(&self, name: &'static str) -> u64 {
@@ -286,7 +287,7 @@ fn invalid(setting: &Setting, value: &str, mut what: String) -> Error {
 /// Checks whether a value equals the flag's default, even if it is spelled differently.
 fn is_default(flag: &Flag, value: &str) -> bool {
     let same = match flag.kind {
-        Kind::Bool => form::boolean(value) == form::boolean(flag.default),
+        Kind::Bool => parse_bool(value) == parse_bool(flag.default),
         Kind::Duration => duration::parse(value) == duration::parse(flag.default),
         Kind::Unsigned | Kind::Signed => number::parse(value) == number::parse(flag.default),
         Kind::Text | Kind::Urls | Kind::Unread => false,

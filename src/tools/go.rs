@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
 
+use crate::base::go_syntax;
+
 /// The bytes that Go escapes as a backslash and one character, each with that character.
 const ESCAPES: [(u8, u8); 9] = [
     (7, b'a'),
@@ -85,11 +87,8 @@ fn unescape(rest: &mut &[u8], bytes: &mut Vec<u8>) -> Option<()> {
 }
 
 pub(crate) fn parse_bool(text: &str) -> Result<bool, String> {
-    match text {
-        "1" | "t" | "T" | "true" | "True" | "TRUE" => Ok(true),
-        "0" | "f" | "F" | "false" | "False" | "FALSE" => Ok(false),
-        _ => Err(format!("strconv.ParseBool: parsing {}: invalid syntax", quote(text))),
-    }
+    go_syntax::parse_bool(text)
+        .ok_or_else(|| format!("strconv.ParseBool: parsing {}: invalid syntax", quote(text)))
 }
 
 pub(crate) fn parse_int(text: &str, radix: u32) -> Result<i64, String> {

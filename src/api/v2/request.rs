@@ -9,6 +9,7 @@ use http::{Method, Request};
 
 use super::error::{V2Error, V2Fault};
 use super::node::{NodeAction, NodePath};
+use crate::base::go_syntax::{invalid_escape, parse_bool};
 use crate::state::lease::MAX_TTL;
 
 const FORM: &str = "application/x-www-form-urlencoded";
@@ -162,7 +163,7 @@ impl<'a> Form<'a> {
 
     fn flag(&self, name: &str) -> Result<bool, V2Error> {
         let parse = |text| {
-            boolean(text).ok_or_else(|| V2Fault::InvalidField.of(format!("invalid value for {name:?}")))
+            parse_bool(text).ok_or_else(|| V2Fault::InvalidField.of(format!("invalid value for {name:?}")))
         };
         self.get(name).map_or(Ok(false), parse)
     }
@@ -170,17 +171,10 @@ impl<'a> Form<'a> {
     /// Parses a boolean parameter, or returns `None` if it is absent. For these parameters, etcd's error message does
     /// not quote the name.
     fn optional_flag(&self, name: &str) -> Result<Option<bool>, V2Error> {
-        let parse =
-            |text| boolean(text).ok_or_else(|| V2Fault::InvalidField.of(format!("invalid value for {name}")));
+        let parse = |text| {
+            parse_bool(text).ok_or_else(|| V2Fault::InvalidField.of(format!("invalid value for {name}")))
+        };
         self.get(name).map(parse).transpose()
-    }
-}
-
-fn boolean(text: &str) -> Option<bool> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
-        _ => None,
     }
 }
 
@@ -189,8 +183,7 @@ fn check_escapes(text: &[u8]) -> Result<(), V2Error> {
     if text.contains(&b';') {
         return Err(V2Fault::InvalidForm.of("invalid semicolon separator in query"));
     }
-    let mut escapes = text.split(|byte| *byte == b'%').skip(1).map(|rest| &rest[..rest.len().min(2)]);
-    match escapes.find(|digits| digits.len() < 2 || !digits.iter().all(u8::is_ascii_hexdigit)) {
+    match invalid_escape(text) {
         Some(digits) => {
             Err(V2Fault::InvalidForm.of(format!("invalid URL escape \"%{}\"", digits.escape_ascii())))
         }

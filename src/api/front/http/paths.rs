@@ -8,6 +8,7 @@ use http_body_util::Full;
 use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
 use super::{HttpResponse, text};
+use crate::base::go_syntax::invalid_escape;
 
 /// The bytes that Go escapes in a path.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
@@ -45,8 +46,7 @@ pub fn path<B>(request: &Request<B>) -> Result<String, Box<HttpResponse>> {
 
 /// Percent-decodes a path. Returns `None` if a percent sign is not followed by two hexadecimal digits.
 fn unescaped(path: &str) -> Option<Vec<u8>> {
-    let is_escape = |part: &str| part.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    path.split('%').skip(1).all(is_escape).then(|| percent_decode_str(path).collect())
+    invalid_escape(path.as_bytes()).is_none().then(|| percent_decode_str(path).collect())
 }
 
 fn clean(path: &[u8]) -> Vec<u8> {
