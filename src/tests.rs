@@ -8,4 +8,4 @@ pub(crate) mod golden;
 mod model;
 #[path = "../tests/support/seeds.rs"]
 pub(crate) mod seeds;
-mod support;
+pub(crate) mod support;

@@ -279,7 +279,7 @@ impl Report {
         let directory = concat!(env!("CARGO_TARGET_TMPDIR"), "/compare");
         std::fs::create_dir_all(directory).map_err(|error| format!("{directory}: {error}"))?;
         let path =
-            format!("{directory}/{}-{}.json", self.mode.name(), chrono::Utc::now().format("%F-%H%M%S"));
+            format!("{directory}/{}-{}.json", self.mode.name(), jiff::Timestamp::now().strftime("%F-%H%M%S"));
         write(&path, &self.json())?;
         Ok(path)
     }

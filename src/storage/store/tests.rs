@@ -10,7 +10,6 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use damage::copy_tree;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use rustix::fs::{FlockOperation, flock};
@@ -21,6 +20,7 @@ use crate::base::ids::{LogIndex, Term};
 use crate::storage::blocks::tests::{self as blocks, change};
 use crate::storage::engine::tests::{close, is_opening};
 use crate::storage::{MemoryStore, PairSlice, TableWrite};
+use crate::tests::support::copy_directory;
 
 const SMALL: DiskStoreOptions = DiskStoreOptions { cache_bytes: 1 << 20, engine_cache_bytes: 1 << 20 };
 
@@ -372,7 +372,7 @@ fn a_batch_is_written_before_the_next_one() {
         let main = i64::try_from(index).expect("small");
         let changes = vec![change(main, 0, 100, false)];
         store.write(&StoreBatch { applied: position(index), changes, tables: Vec::new() }).expect("written");
-        copy_tree(&path, &copy);
+        copy_directory(&path, &copy);
         let (applied, _, changes, _) = read_all(&copy).expect("a copy is a store");
         assert!(
             applied.index.0 + 1 >= index,

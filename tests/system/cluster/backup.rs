@@ -238,7 +238,7 @@ pub async fn pairs_at(channel: &Channel, revision: i64) -> Result<Vec<KeyValue>,
 
 /// Returns the current time in a format that `--time` accepts.
 pub fn now() -> String {
-    chrono::Utc::now().to_rfc3339()
+    jiff::Timestamp::now().to_string()
 }
 
 /// Returns the revision of the write.

@@ -83,9 +83,6 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// Returns the current time of day on a fixed date. The API server only needs to see the timestamp change.
 fn now() -> String {
-    let now =
-        SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("the clock is after 1970").as_secs();
-    format!("2026-01-01T{:02}:{:02}:{:02}Z", now / 3600 % 24, now / 60 % 60, now % 60)
+    humantime::format_rfc3339_seconds(SystemTime::now()).to_string()
 }

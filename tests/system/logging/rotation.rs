@@ -6,6 +6,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use flate2::read::GzDecoder;
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
 
 use super::{READY, count, parse_lines};
 use crate::support::peers::peer_or_skip;
@@ -18,11 +21,9 @@ const OTHER_FILES: [&str; 2] = ["other-2001-01-01T00-00-00.000.log", "server-not
 fn names(dir: &Path) -> Vec<String> {
     let name = |file: std::io::Result<fs::DirEntry>| {
         let mut name = file.expect("a file").file_name().into_string().expect("UTF-8");
-        let time = name.get(7..30).map(|time| chrono::NaiveDateTime::parse_from_str(time, "%FT%H-%M-%S%.3f"));
-        if time
-            .and_then(Result::ok)
-            .is_some_and(|time| (chrono::Utc::now().naive_utc() - time).num_hours() == 0)
-        {
+        let time = name.get(7..30).and_then(|time| DateTime::strptime("%FT%H-%M-%S%.3f", time).ok());
+        let now = TimeZone::UTC.to_datetime(Timestamp::now());
+        if time.is_some_and(|time| now.duration_since(time).as_hours() == 0) {
             name.replace_range(7..30, "NOW");
         }
         name

@@ -2,20 +2,6 @@
 
 use super::*;
 
-/// Copies a directory recursively.
-pub fn copy_tree(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("made");
-    for entry in fs::read_dir(from).expect("listed") {
-        let path = entry.expect("an entry").path();
-        let target = to.join(path.file_name().expect("it has a name"));
-        if path.is_dir() {
-            copy_tree(&path, &target);
-        } else {
-            fs::copy(&path, &target).expect("copied");
-        }
-    }
-}
-
 #[test]
 fn a_missing_database_is_damage() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -56,7 +42,7 @@ fn damage_is_reported_or_harmless() {
     let (mut reported, mut intact) = (0, 0);
     for number in 0..80 {
         let copy = tempfile::tempdir().expect("a directory");
-        copy_tree(directory.path(), copy.path());
+        copy_directory(directory.path(), copy.path());
         let name = &names[random.random_range(0..names.len())];
         let Some(name) = name.file_name().filter(|_| name.is_file()) else {
             continue;

@@ -145,7 +145,7 @@ async fn write_three_days_ago(backup: &Backup) -> Option<(Launch, String)> {
     let mut server = Server::launch(launch).await;
     assert!(server.wait_for_log("wrote a full backup").await);
     put(&server, "key", "old").await;
-    let time = (chrono::Utc::now() - chrono::TimeDelta::hours(72)).to_rfc3339();
+    let time = (jiff::Timestamp::now() - jiff::SignedDuration::from_hours(72)).to_string();
     backup.wait_until_saved(1, put(&server, "key", "last").await).await;
     let launch = server.stop().await;
     clock.set_offset(0);

@@ -212,7 +212,7 @@ async fn a_time_after_a_recovery_needs_no_timeline() {
         }
         let server = Server::launch(launch).await;
         backup.wait_until_saved(timeline, put(&server, "key", "good").await).await;
-        times.push(chrono::Utc::now().to_rfc3339());
+        times.push(jiff::Timestamp::now().to_string());
         backup.wait_until_saved(timeline, put(&server, "key", "bad").await).await;
         launch = server.stop().await;
     }
@@ -226,7 +226,7 @@ async fn a_time_after_a_recovery_needs_no_timeline() {
     // A cluster that started empty supersedes no earlier timeline, so a time is ambiguous again.
     let unrelated = backup.serve_unrelated().await;
     backup.wait_until_saved(4, put(&unrelated, "key", "other").await).await;
-    let time = chrono::Utc::now().to_rfc3339();
+    let time = jiff::Timestamp::now().to_string();
     backup.wait_until_saved(4, put(&unrelated, "key", "later").await).await;
     backup.restore(&["--time", &time, "--dry-run"]).await.fails_with(&["choose one with --timeline"]);
 }

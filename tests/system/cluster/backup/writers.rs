@@ -128,7 +128,7 @@ async fn followers_step_in_for_a_leader_without_backup() {
 async fn a_member_reports_the_time_of_its_last_save() {
     let backup = Backup::in_dir();
     let server = backup.serve(&[]).await;
-    let before = chrono::Utc::now().timestamp() as f64;
+    let before = jiff::Timestamp::now().as_second() as f64;
     put(&server, "key", "1").await;
     until("the time is that of the put", async || server.metric(LAST_SAVE) >= before).await;
 }
