@@ -26,6 +26,7 @@ pub mod kubernetes {
 pub mod telemetry {
     pub use crate::telemetry::logging::{begin, print_exit_reason};
     pub use crate::telemetry::metrics::Metrics;
+    pub use crate::tools::scrape::{Scrape, Series};
 }
 
 pub mod pipeline {

@@ -21,7 +21,7 @@ mod proxy;
 mod rescue;
 mod resize;
 mod runtime;
-mod scrape;
+pub(crate) mod scrape;
 mod shell;
 pub(crate) mod snapshot;
 mod standby;

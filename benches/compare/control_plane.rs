@@ -11,6 +11,7 @@ mod workload;
 
 use std::time::{Duration, Instant};
 
+use decklog::internal::telemetry::Scrape;
 use serde_json::{Value, json};
 
 use crate::certificates::Certificates;
@@ -123,7 +124,7 @@ impl Run {
         let api = self.sustain_load(COMPACTION_INTERVAL * COMPACTIONS).await?;
         let store = Counters::of(self.cluster.first()?)?.since(&before);
         let busy_share = usage::busy_since(cores)?;
-        let compacted = store.metrics.sum("grpc_server_started_total", "\"Compact\"");
+        let compacted = store.metrics.sum("grpc_server_started_total", "Compact");
         if compacted < f64::from(COMPACTIONS) {
             return Err(format!("the API server compacted {compacted} times instead of {COMPACTIONS}"));
         }
@@ -138,13 +139,13 @@ impl Run {
     /// The load was not sustained: a process exited, a request failed, or too few pods started. Also fails if the p99
     /// latency is unknown.
     async fn sustain_load(&mut self, time: Duration) -> Result<Metrics, String> {
-        let before = Metrics::parse(&self.components.api.text("/metrics").await?);
+        let before = Scrape::new(&self.components.api.text("/metrics").await?);
         self.workload.take_tally();
         tokio::time::sleep(time).await;
         let tally = self.workload.take_tally();
         self.cluster.members[0].check_running()?;
         self.components.check_all_running()?;
-        let api = Metrics::parse(&self.components.api.text("/metrics").await?).since(&before);
+        let api = Metrics { before, after: Scrape::new(&self.components.api.text("/metrics").await?) };
         if let Some(failure) = tally.first_failure {
             return Err(format!("a request failed: {failure}"));
         }
@@ -249,14 +250,14 @@ struct Counters {
     read_at: Instant,
     cpu_seconds: f64,
     written_bytes: u64,
-    metrics: Metrics,
+    metrics: Scrape,
 }
 
 impl Counters {
     fn of(member: &Member) -> Result<Self, String> {
         let pid = member.running_pid()?;
         Ok(Self {
-            metrics: Metrics::parse(&member.metrics_text()?),
+            metrics: member.scrape()?,
             read_at: Instant::now(),
             cpu_seconds: usage::cpu_seconds(pid)?,
             written_bytes: device::written_bytes()?,
@@ -268,7 +269,7 @@ impl Counters {
             seconds: (self.read_at - before.read_at).as_secs_f64(),
             cpu_seconds: self.cpu_seconds - before.cpu_seconds,
             written_bytes: (self.written_bytes - before.written_bytes) as f64,
-            metrics: self.metrics.since(&before.metrics),
+            metrics: Metrics { before: before.metrics.clone(), after: self.metrics },
         }
     }
 }

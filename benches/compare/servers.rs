@@ -8,6 +8,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use decklog::internal::telemetry::Scrape;
+
 use crate::launch::{Launch, Process};
 use crate::ports::free_port;
 use crate::{floor, usage};
@@ -256,24 +258,20 @@ impl Member {
 
     /// # Errors
     /// The member does not respond.
-    pub fn metrics_text(&self) -> Result<String, String> {
-        get(self.http_port, "/metrics").map_err(|error| match error.kind() {
+    pub fn scrape(&self) -> Result<Scrape, String> {
+        get(self.http_port, "/metrics").map(|text| Scrape::new(&text)).map_err(|error| match error.kind() {
             std::io::ErrorKind::WouldBlock => "the server did not answer a scrape in time".to_owned(),
             _ => format!("a scrape of the server failed: {error}"),
         })
     }
 
-    /// The sum of some metrics without labels.
+    /// The sum of some metrics.
     ///
     /// # Errors
     /// A metric is missing.
     pub fn metrics(&self, names: &[&str]) -> Result<f64, String> {
-        let text = self.metrics_text()?;
-        let value = |name: &&str| {
-            let line = text.lines().find_map(|line| line.strip_prefix(*name)?.strip_prefix(' '));
-            line.and_then(|value| value.trim().parse::<f64>().ok()).ok_or_else(|| format!("no metric {name}"))
-        };
-        names.iter().map(value).sum()
+        let scrape = self.scrape()?;
+        names.iter().map(|name| scrape.sum(name).ok_or_else(|| format!("no metric {name}"))).sum()
     }
 
     pub fn endpoint(&self) -> String {

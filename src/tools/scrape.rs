@@ -1,36 +1,39 @@
 //! Parses a `/metrics` response in the Prometheus text format.
 
-#[derive(Clone)]
-pub(super) struct Scrape(Vec<Series>);
+use std::collections::BTreeMap;
 
 #[derive(Clone)]
-pub(super) struct Series {
-    name: String,
-    labels: String,
+pub struct Scrape(Vec<Series>);
+
+#[derive(Clone)]
+pub struct Series {
+    pub name: String,
+    /// The values keep their escapes, and one that contains a quote may be truncated.
+    pub labels: BTreeMap<String, String>,
     pub value: f64,
 }
 
 impl Scrape {
-    /// Parses a `/metrics` response. Returns `None` if it does not come from a Decklog or etcd member.
-    pub fn parse(text: &str) -> Option<Self> {
-        let series = text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| {
-            let (head, value) = line.rsplit_once(' ')?;
-            let (name, labels) = head.split_once('{').unwrap_or((head, ""));
-            Some(Series { name: name.to_owned(), labels: labels.to_owned(), value: value.parse().ok()? })
-        });
-        Some(Self(series.collect())).filter(|scrape| scrape.sum("etcd_server_has_leader").is_some())
+    /// Parses a `/metrics` response, skipping all lines that are not a series.
+    pub fn new(text: &str) -> Self {
+        Self(text.lines().filter_map(Series::parse).collect())
     }
 
-    pub fn series(&self, name: &'static str) -> impl Iterator<Item = &Series> {
+    /// Parses a `/metrics` response. Returns `None` if it does not come from a Decklog or etcd member.
+    pub fn parse(text: &str) -> Option<Self> {
+        Some(Self::new(text)).filter(|scrape| scrape.sum("etcd_server_has_leader").is_some())
+    }
+
+    pub fn series(&self, name: &str) -> impl Iterator<Item = &Series> {
         self.0.iter().filter(move |series| series.name == name)
     }
 
     /// Returns the sum of all series of a metric, or `None` if the metric is missing.
-    pub fn sum(&self, name: &'static str) -> Option<f64> {
+    pub fn sum(&self, name: &str) -> Option<f64> {
         self.series(name).map(|series| series.value).reduce(|sum, value| sum + value)
     }
 
-    pub fn label(&self, name: &'static str, label: &str) -> Option<&str> {
+    pub fn label(&self, name: &str, label: &str) -> Option<&str> {
         self.series(name).next()?.label(label)
     }
 
@@ -41,10 +44,19 @@ impl Scrape {
 }
 
 impl Series {
-    /// Returns the value of a label. This works only for values without commas and quotes.
+    /// Parses a line such as `name{a="1",b="2"} 3`. Returns `None` for a comment or a malformed line.
+    pub fn parse(line: &str) -> Option<Self> {
+        let (head, value) = line.rsplit_once(' ').filter(|_| !line.starts_with('#'))?;
+        let (name, labels) = match head.split_once('{') {
+            Some((name, labels)) => (name, labels.strip_suffix("\"}")?),
+            None => (head, ""),
+        };
+        let labels = labels.split("\",").filter_map(|pair| pair.split_once("=\""));
+        let labels = labels.map(|(label, value)| (label.to_owned(), value.to_owned())).collect();
+        Some(Self { name: name.to_owned(), labels, value: value.parse().ok()? })
+    }
+
     pub fn label(&self, name: &str) -> Option<&str> {
-        self.labels
-            .split(',')
-            .find_map(|pair| pair.strip_prefix(name)?.strip_prefix("=\"")?.split('"').next())
+        self.labels.get(name).map(String::as_str)
     }
 }

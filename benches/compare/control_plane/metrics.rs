@@ -1,36 +1,17 @@
-//! Counters and histograms from a page of Prometheus metrics.
+//! The increase of counters and histograms between two scrapes.
 
-use std::collections::BTreeMap;
+use decklog::internal::telemetry::{Scrape, Series};
 
-/// The value of each series, by its name and labels.
-pub struct Metrics(BTreeMap<String, f64>);
+pub struct Metrics {
+    pub before: Scrape,
+    pub after: Scrape,
+}
 
 impl Metrics {
-    pub fn parse(text: &str) -> Self {
-        let lines = text.lines().filter(|line| !line.starts_with('#'));
-        let series = lines.filter_map(|line| {
-            let (series, value) = line.rsplit_once(' ')?;
-            Some((series.to_owned(), value.parse().ok()?))
-        });
-        Self(series.collect())
-    }
-
-    /// Returns the increase of each series since `before`.
-    pub fn since(mut self, before: &Self) -> Self {
-        self.0.iter_mut().for_each(|(series, value)| *value -= before.0.get(series).unwrap_or(&0.0));
-        self
-    }
-
-    /// The labels and the value of each series of a metric.
-    fn series<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, f64)> {
-        let named =
-            self.0.iter().filter_map(move |(series, value)| Some((series.strip_prefix(name)?, *value)));
-        named.filter(|(labels, _)| labels.is_empty() || labels.starts_with('{'))
-    }
-
-    /// Returns the sum of the series of metric `name` whose labels contain `text`.
-    pub fn sum(&self, name: &str, text: &str) -> f64 {
-        self.series(name).filter(|(labels, _)| labels.contains(text)).fold(0.0, |sum, (_, value)| sum + value)
+    /// Returns the increase of the series of metric `name` that have a label with the value `label`, or of all its
+    /// series if `label` is empty.
+    pub fn sum(&self, name: &str, label: &str) -> f64 {
+        self.increase(name, |series| label.is_empty() || series.labels.values().any(|value| value == label))
     }
 
     pub fn mean(&self, histogram: &str) -> f64 {
@@ -40,19 +21,26 @@ impl Metrics {
     /// A quantile over all series of a histogram. Like Prometheus, it assumes an even spread within a bucket.
     pub fn quantile(&self, histogram: &str, quantile: f64) -> f64 {
         let name = format!("{histogram}_bucket");
-        let bound = |labels: &str| labels.rsplit_once("le=\"")?.1.split('"').next()?.parse::<f64>().ok();
-        let mut buckets: Vec<_> =
-            self.series(&name).filter_map(|(labels, count)| Some((bound(labels)?, count))).collect();
-        buckets.sort_by(|left, right| left.0.total_cmp(&right.0));
+        let bound = |series: &Series| series.label("le")?.parse::<f64>().ok();
+        let mut bounds: Vec<_> = self.after.series(&name).filter_map(bound).collect();
+        bounds.sort_by(f64::total_cmp);
+        bounds.dedup();
         let rank = quantile * self.sum(&format!("{histogram}_count"), "");
         let (mut lower, mut below) = (0.0, 0.0);
-        for same_bound in buckets.chunk_by(|left, right| left.0 == right.0) {
-            let (upper, count) = (same_bound[0].0, same_bound.iter().map(|(_, count)| count).sum::<f64>());
+        for upper in bounds {
+            let count = self.increase(&name, |series| bound(series) == Some(upper));
             if count >= rank {
                 return lower + (upper - lower) * (rank - below) / (count - below);
             }
             (lower, below) = (upper, count);
         }
         f64::NAN
+    }
+
+    fn increase(&self, name: &str, is_wanted: impl Fn(&Series) -> bool) -> f64 {
+        let total = |scrape: &Scrape| -> f64 {
+            scrape.series(name).filter(|series| is_wanted(series)).map(|series| series.value).sum()
+        };
+        total(&self.after) - total(&self.before)
     }
 }

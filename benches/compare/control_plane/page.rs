@@ -11,15 +11,15 @@ pub const MINIMUM_MEMORY: &str = "minimum memory limit";
 pub const LOAD: &str = "load";
 
 const CPU: &str = "CPU in ms";
-/// For each table row: its name, the metric, a substring of the labels, and the factor that converts to the row's unit.
+/// For each table row: its name, the metric, the value of a label, and the factor that converts to the row's unit.
 const COUNTERS: [(&str, &str, &str, f64); 9] = [
-    ("transactions", "grpc_server_started_total", "\"Txn\"", 1.0),
-    ("ranges", "grpc_server_started_total", "\"Range\"", 1.0),
-    ("lease grants", "grpc_server_started_total", "\"LeaseGrant\"", 1.0),
+    ("transactions", "grpc_server_started_total", "Txn", 1.0),
+    ("ranges", "grpc_server_started_total", "Range", 1.0),
+    ("lease grants", "grpc_server_started_total", "LeaseGrant", 1.0),
     ("keys put", "etcd_mvcc_put_total", "", 1.0),
     ("keys deleted", "etcd_mvcc_delete_total", "", 1.0),
-    ("requests on watch streams", "grpc_server_msg_received_total", "\"Watch\"", 1.0),
-    ("responses on watch streams", "grpc_server_msg_sent_total", "\"Watch\"", 1.0),
+    ("requests on watch streams", "grpc_server_msg_received_total", "Watch", 1.0),
+    ("responses on watch streams", "grpc_server_msg_sent_total", "Watch", 1.0),
     ("KiB received", "etcd_network_client_grpc_received_bytes_total", "", 1.0 / 1024.0),
     ("KiB sent", "etcd_network_client_grpc_sent_bytes_total", "", 1.0 / 1024.0),
 ];

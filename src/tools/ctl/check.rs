@@ -14,6 +14,7 @@ use super::{Context, input};
 use crate::net::HttpConnection;
 use crate::net::client::EtcdClient;
 use crate::tools::help_text::examples;
+use crate::tools::scrape::Scrape;
 use crate::tools::{go, terminal};
 use crate::wire::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
@@ -218,9 +219,9 @@ impl Check {
             tokio::time::timeout(REQUEST_TIMEOUT, get).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let unreadable = format!("FAIL: Could not read {MEMORY_METRIC} {when} the put operations.\n");
         let metrics = metrics.map_err(|error| failed(format!("fetch error: {error}\n{unreadable}")))?;
-        let text = String::from_utf8_lossy(metrics.body());
-        let bytes = text.lines().find_map(|line| line.strip_prefix(MEMORY_METRIC)?.trim().parse().ok());
-        bytes.ok_or_else(|| failed(unreadable))
+        Scrape::new(&String::from_utf8_lossy(metrics.body()))
+            .sum(MEMORY_METRIC)
+            .ok_or_else(|| failed(unreadable))
     }
 }
 

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
+use decklog::internal::telemetry::Scrape;
 use decklog::internal::wire::etcdserverpb as pb;
 
 use super::raw_client::{Call, KEEP_ALIVE, PUT, RANGE, plain};
@@ -36,16 +37,12 @@ async fn lose_leader(binary: &Path, flags: &[&str]) -> Server {
 /// Returns the number of completed calls of a method, by status code.
 fn handled_calls(server: &Server, path: &str) -> Vec<(String, f64)> {
     let (service, method) = path[1..].split_once('/').expect("a path has both");
-    let labels = format!("grpc_method=\"{method}\",grpc_service=\"{service}\"");
-    let text = http_client::get(server.launch.client_port, "/metrics").body;
-    let lines = text.lines().filter_map(|line| line.strip_prefix("grpc_server_handled_total{grpc_code=\""));
-    let of_method = lines.filter(|line| line.contains(&labels) && !line.ends_with(" 0"));
-    let count = |line: &str| {
-        let (code, rest) = line.split_once('"').expect("labels end with a quote");
-        let (_, count) = rest.rsplit_once(' ').expect("each line has a value");
-        (code.to_owned(), count.parse().expect("a number"))
-    };
-    of_method.map(count).collect()
+    Scrape::new(&http_client::get(server.launch.client_port, "/metrics").body)
+        .series("grpc_server_handled_total")
+        .filter(|series| series.labels["grpc_service"] == service && series.labels["grpc_method"] == method)
+        .filter(|series| series.value > 0.0)
+        .map(|series| (series.labels["grpc_code"].clone(), series.value))
+        .collect()
 }
 
 fn started_calls(server: &Server, path: &str, kind: &str) -> f64 {

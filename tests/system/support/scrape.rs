@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
 use std::path::Path;
 
+use decklog::internal::telemetry::Series;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -95,11 +96,9 @@ impl Scrape {
     }
 
     fn sample(&mut self, line: &str) {
-        let (series, value) = line.rsplit_once(' ').expect("a series and a value");
-        let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
-        let mut labels = parse_labels(labels.strip_suffix('}').expect("braces are closed"));
-        let value: f64 = value.parse().expect("a number");
-        if let Some(metric) = self.metrics.get_mut(name) {
+        let Series { name, mut labels, value } =
+            Series::parse(line).unwrap_or_else(|| panic!("{line} is not a series"));
+        if let Some(metric) = self.metrics.get_mut(&name) {
             metric.series.push((labels, value));
             return;
         }
@@ -144,14 +143,4 @@ impl Scrape {
 fn find(series: &[(Labels, f64)], labels: &[(&str, &str)]) -> Option<f64> {
     let wanted: Labels = labels.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();
     series.iter().find(|(labels, _)| *labels == wanted).map(|(_, value)| *value)
-}
-
-/// Parses `a="1",b="2"`. No value in these tests contains a quote.
-fn parse_labels(text: &str) -> Labels {
-    let pairs = text.split("\",").filter(|pair| !pair.is_empty());
-    let pair = |pair: &str| {
-        let (key, value) = pair.split_once("=\"").unwrap_or_else(|| panic!("{pair} is not a label"));
-        (key.to_owned(), value.trim_end_matches('"').to_owned())
-    };
-    pairs.map(pair).collect()
 }
