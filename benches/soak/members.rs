@@ -247,7 +247,7 @@ fn write_certificates(dir: &Path) {
     let params = |name: &str, days: u32| {
         let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).expect("a valid address");
         params.distinguished_name.push(DnType::CommonName, name);
-        params.not_after = (SystemTime::now() + Duration::from_secs(24 * 3600) * days).into();
+        params.not_after = (SystemTime::now() + Duration::from_hours(24) * days).into();
         params
     };
     let [ca_key, key] = [(); 2].map(|()| KeyPair::generate().expect("a key"));

@@ -14,7 +14,7 @@ use super::{Archive, Error, names, object};
 const PAUSE_FACTOR: u32 = 10;
 const MIN_PAUSE: Duration = Duration::from_secs(5);
 /// Repeated failures double the pause between downloads up to this limit.
-const MAX_BACKOFF: Duration = Duration::from_secs(6 * 3600);
+const MAX_BACKOFF: Duration = Duration::from_hours(6);
 
 /// The latest attempt to download a snapshot. The default value means that there has been none.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]

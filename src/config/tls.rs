@@ -16,7 +16,7 @@ use super::values::Values;
 use super::{Error, ListenConfig, Url};
 pub(super) use restrictions::check_ignored_by_file;
 
-const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+const YEAR: Duration = Duration::from_hours(365 * 24);
 /// Go's short names for cipher suites, each with the standard name.
 const SHORT_NAMES: [(&str, &str); 2] = [
     ("TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"),

@@ -35,7 +35,7 @@ pub async fn secured() -> (Stream, Stream) {
     let identity = CertificateSource::SelfSigned {
         directory: directory.path().to_owned(),
         hosts: vec!["127.0.0.1".to_owned()],
-        validity: Duration::from_secs(365 * 24 * 3600),
+        validity: Duration::from_hours(365 * 24),
     };
     let arguments = TlsArguments { insecure_skip_tls_verify: true, ..TlsArguments::default() };
     let tls = Tls::load(TlsConfig { identity, ..arguments.config() }).expect("a certificate");

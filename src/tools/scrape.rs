@@ -19,9 +19,9 @@ impl Scrape {
         Self(text.lines().filter_map(Series::parse).collect())
     }
 
-    /// Parses a `/metrics` response. Returns `None` if it does not come from a Decklog or etcd member.
-    pub fn parse(text: &str) -> Option<Self> {
-        Some(Self::new(text)).filter(|scrape| scrape.sum("etcd_server_has_leader").is_some())
+    /// Checks whether the metrics come from a Decklog or etcd member.
+    pub fn is_of_member(&self) -> bool {
+        self.sum("etcd_server_has_leader").is_some()
     }
 
     pub fn series(&self, name: &str) -> impl Iterator<Item = &Series> {

@@ -27,6 +27,6 @@ impl StandbyHealth {
     /// standby, or its client URL does not serve metrics.
     pub async fn fetch(member: &EtcdClient) -> Option<Self> {
         let page = member.get("/metrics", MAX_METRICS_BYTES).await.ok()?;
-        Self::from_metrics(&Scrape::parse(&String::from_utf8_lossy(page.body()))?)
+        Self::from_metrics(&Scrape::new(&String::from_utf8_lossy(page.body())))
     }
 }

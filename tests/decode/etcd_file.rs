@@ -31,7 +31,7 @@ fn status_needs_no_memory_for_values() {
             member.apply(position, &entry, &mut Unobserved).expect("the entry is valid");
         }
         member.publish();
-        let export = Export::new(member.capture(Instant::now() + Duration::from_secs(3600)));
+        let export = Export::new(member.capture(Instant::now() + Duration::from_hours(1)));
         let mut bytes = export.layout().expect("the state is read").encode();
         let written = export.write(&mut |pages| {
             bytes.extend(pages);

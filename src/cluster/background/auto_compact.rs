@@ -16,7 +16,7 @@ use crate::wire::etcdserverpb::CompactionRequest;
 
 /// How often automatic compaction in revision mode checks whether a compaction is due.
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 /// `--compact-when-full` compacts only if the store uses more than this percentage of the quota.
 const NEARLY_FULL_PERCENT: u64 = 80;
 /// `--compact-when-full` compacts only if key history takes at least this percentage of the quota. Compacting a store

@@ -20,14 +20,14 @@ use super::{BackupHost, SegmentId, micros};
 use crate::backup::{Archive, Error, FullBackup, Segment};
 
 /// A new full backup is written when the current one is this old, or older than `--backup-keep` if that is shorter.
-const FULL_BACKUP_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+const FULL_BACKUP_INTERVAL: Duration = Duration::from_hours(24);
 /// A new full backup is written when the change log since the last full backup exceeds both this size and twice the
 /// size of that full backup. This bounds the restore time.
 const MIN_LOG_BYTES: u64 = 256 << 20;
-const INSPECTION_INTERVAL: Duration = Duration::from_secs(3600);
+const INSPECTION_INTERVAL: Duration = Duration::from_hours(1);
 /// Interval between audits, which verify the latest full backup and the segments after it by reading them. An audit is
 /// also due after each startup.
-const AUDIT_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+const AUDIT_INTERVAL: Duration = Duration::from_hours(6);
 const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);

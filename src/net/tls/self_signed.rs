@@ -18,7 +18,7 @@ use crate::base::whole_file;
 use crate::config::{KeyPair, NamedFile};
 
 /// A certificate is replaced when it expires within this time.
-const RENEWAL: Duration = Duration::from_secs(30 * 24 * 3600);
+const RENEWAL: Duration = Duration::from_hours(30 * 24);
 
 pub(super) fn needs_renewal(certificate: &Certificate, now: SystemTime) -> bool {
     certificate.not_after < now + RENEWAL

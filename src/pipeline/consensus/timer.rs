@@ -68,7 +68,7 @@ mod tests {
 
     #[tokio::test]
     async fn it_fires_repeatedly_and_for_earlier_or_past_deadlines() {
-        let (mut timer, hour) = (Timer::new(Instant::now()), Duration::from_secs(3600));
+        let (mut timer, hour) = (Timer::new(Instant::now()), Duration::from_hours(1));
         for milliseconds in [0, 5, 5, 0] {
             timer.set(Instant::now() + hour);
             let at = Instant::now() + Duration::from_millis(milliseconds);

@@ -24,7 +24,7 @@ const EMPTY_WAL_BYTES: u64 = 128 * MEBIBYTE;
 const V2_KEYS: [&str; 2] = ["/v2/", "/v20"];
 /// The deadline for reading the captured state. It is effectively unlimited, because no compaction runs during an
 /// export.
-const READING_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
+const READING_TIME: Duration = Duration::from_hours(365 * 24);
 
 /// Converts a Decklog data directory to etcd's format, or finishes an interrupted export. `version` is the cluster
 /// version to store for a single-member cluster. Without a stored version, etcd chooses its own.

@@ -186,7 +186,7 @@ impl Process {
         let (reader, write_buffer) = (state.keyspace.reader(), state.keyspace.write_buffer());
         let metrics = persist_metrics(&METRICS);
         let parts = PersistParts { store, reader: reader.clone(), write_buffer, progress, metrics };
-        let options = HubOptions { progress_interval: Duration::from_secs(3600), limits: LIMITS };
+        let options = HubOptions { progress_interval: Duration::from_hours(1), limits: LIMITS };
         let (hub, input, watches) = connect(reader.clone(), options);
         Ok(Self {
             runner: Runner::new(consensus),

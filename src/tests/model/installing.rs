@@ -67,7 +67,7 @@ fn member(store: Arc<dyn Store>, entries: u64, length: usize) -> Member {
 
 fn snapshot_chunks(entries: u64, length: usize) -> Vec<Bytes> {
     let Member { applier, .. } = member(Arc::new(MemoryStore::new()), entries, length);
-    let capture = applier.capture(Instant::now() + Duration::from_secs(3600));
+    let capture = applier.capture(Instant::now() + Duration::from_hours(1));
     capture.pieces().map(|chunk| chunk.expect("the piece is read")).collect()
 }
 

@@ -50,7 +50,7 @@ impl Transfer {
         if entries == 0 {
             return None;
         }
-        let capture = member.capture(Instant::now() + Duration::from_secs(3600));
+        let capture = member.capture(Instant::now() + Duration::from_hours(1));
         let (leases, alarms, members) = member.small_tables();
         let follower = member.follower(location, follower_entries);
         let (importer, store) = follower.importer();
@@ -182,7 +182,7 @@ fn put_superseded_value(member: &mut TestMember) {
 }
 
 fn chunks(member: &mut TestMember) -> Vec<Bytes> {
-    let capture = member.capture(Instant::now() + Duration::from_secs(3600));
+    let capture = member.capture(Instant::now() + Duration::from_hours(1));
     capture.pieces().map(|chunk| chunk.expect("the piece is read")).collect()
 }
 
@@ -295,7 +295,7 @@ fn a_compaction_waits_while_a_snapshot_is_sent() {
         member.settle();
         put_superseded_value(&mut member);
         let before = member.stored_revisions();
-        let [early, capture] = [(); 2].map(|()| member.capture(Instant::now() + Duration::from_secs(3600)));
+        let [early, capture] = [(); 2].map(|()| member.capture(Instant::now() + Duration::from_hours(1)));
         let revision = member.reader().revision().0;
         member.publish_compaction(revision);
         // Read the expected snapshot only after the compaction is published, because the new compaction may displace

@@ -175,7 +175,7 @@ impl Run {
         }
         let (importer, store) = self.member.importer();
         let mut incoming = importer.begin().expect("the importer is free");
-        for chunk in ahead.capture(Instant::now() + Duration::from_secs(3600)).pieces() {
+        for chunk in ahead.capture(Instant::now() + Duration::from_hours(1)).pieces() {
             incoming.write(&chunk.expect("the piece is read")).expect("the piece is valid");
         }
         let received = incoming.finish().expect("the snapshot is complete");

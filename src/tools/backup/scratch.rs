@@ -14,7 +14,7 @@ use crate::tools::temporary::TemporaryDir;
 use crate::tools::{terminal, utl};
 
 /// How long the restored state stays pinned for reading. This is effectively unlimited, because no compaction runs.
-const PIN_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
+const PIN_DURATION: Duration = Duration::from_hours(365 * 24);
 
 /// A backup, a replayed state in it, and the revision at which the restored store starts.
 pub(super) type RestoreInput<'a> = (&'a Archive, &'a Replay, i64);

@@ -26,7 +26,7 @@ const GRACE_SECONDS: i64 = 10;
 /// How many times a timeline is checked before giving up, if a running server keeps pruning everything that was listed.
 const ATTEMPTS: usize = 4;
 /// Even an idle cluster extends its backup every minute, so a backup that is older than this has stopped.
-const DEFAULT_MAX_AGE: Duration = Duration::from_secs(3600);
+const DEFAULT_MAX_AGE: Duration = Duration::from_hours(1);
 
 #[derive(Args)]
 pub(super) struct Flags {

@@ -143,8 +143,9 @@ impl Probe {
         options: &ChannelOptions,
         deadline: Instant,
     ) -> (io::Result<Option<Scrape>>, Option<NotReady>) {
-        let metrics =
-            with_deadline(deadline, self.get(options, "/metrics")).await.map(|text| Scrape::parse(&text));
+        let metrics = with_deadline(deadline, self.get(options, "/metrics"))
+            .await
+            .map(|text| Some(Scrape::new(&text)).filter(Scrape::is_of_member));
         let lacks_leader = |metrics: &Scrape| metrics.sum("etcd_server_has_leader") == Some(0.0);
         if !matches!(&metrics, Ok(Some(metrics)) if lacks_leader(metrics)) {
             return (metrics, None);

@@ -21,9 +21,9 @@ fn server(metrics: [&str; 2]) -> Server {
             quotas: None,
             read: Ok(()),
         }),
-        metrics: Scrape::parse(&format!(
+        metrics: Some(Scrape::new(&format!(
             "etcd_server_has_leader 1\netcd_server_id{{server_id=\"0\"}} 1\n{lines}"
-        )),
+        ))),
         not_ready: None,
         certificate_expiry: None,
     });

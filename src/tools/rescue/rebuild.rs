@@ -41,7 +41,7 @@ use crate::wire::etcdserverpb::request_op::Request;
 const BATCH_BYTES: usize = 8 << 20;
 /// How long the snapshot may take to read the state. It is effectively unlimited, because no compaction waits for the
 /// reader.
-const READ_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+const READ_TIMEOUT: Duration = Duration::from_hours(365 * 24);
 
 /// The temporary store that holds the rescued state, and a record of what was lost.
 pub(super) struct RebuiltState {

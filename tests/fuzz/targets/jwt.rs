@@ -18,7 +18,7 @@ static JWT: LazyLock<Jwt> = LazyLock::new(|| {
     std::fs::write(&file, KEY).expect("the key is written");
     let private = Some(NamedFile { path: file.path().to_owned(), setting: Setting::flag("auth-token") });
     let method = SIGNING_METHODS.into_iter().find(|method| method.name == "HS256").expect("it is known");
-    let config = JwtConfig { method, private, public: None, ttl: Duration::from_secs(3600) };
+    let config = JwtConfig { method, private, public: None, ttl: Duration::from_hours(1) };
     Jwt::load(config).expect("the key is valid")
 });
 

@@ -90,7 +90,7 @@ fn read_timeout(value: &HeaderValue) -> Result<Duration, CallRefusal> {
     }
     let (number, unit) = text.split_at(text.char_indices().next_back().map_or(0, |(index, _)| index));
     let unit = match unit {
-        "H" => Duration::from_secs(3600),
+        "H" => Duration::from_hours(1),
         "M" => Duration::from_secs(60),
         "S" => Duration::from_secs(1),
         "m" => Duration::from_millis(1),

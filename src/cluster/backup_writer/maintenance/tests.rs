@@ -121,7 +121,7 @@ impl BackupHost for IdleLeader {
 
 impl MemberHost for IdleLeader {
     fn capture_state(&self) -> Result<SnapshotSource, WriterError> {
-        Ok(self.applier.lock().capture(Instant::now() + Duration::from_secs(3600)))
+        Ok(self.applier.lock().capture(Instant::now() + Duration::from_hours(1)))
     }
 
     fn is_known_author(&self, _author: SegmentAuthor) -> Option<bool> {

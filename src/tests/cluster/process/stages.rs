@@ -51,7 +51,7 @@ impl Process {
                     assert!(self.reader.revision() >= before, "the installed snapshot lowers the revision");
                 }
                 Committed::TakeSnapshot(to) => {
-                    let capture = self.applier.capture(Instant::now() + Duration::from_secs(3600));
+                    let capture = self.applier.capture(Instant::now() + Duration::from_hours(1));
                     self.handle.offer_snapshot(to, capture.position(), capture.members().clone());
                     self.captures.insert(to.0, capture);
                 }

@@ -34,7 +34,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// that estimate determines the pause before the next one.
 const ASSUMED_BYTES_PER_MILLI: u64 = 50_000;
 /// A snapshot that could not be uploaded is discarded at this age, because its users and roles become outdated.
-const MAX_SNAPSHOT_AGE: Duration = Duration::from_secs(6 * 3600);
+const MAX_SNAPSHOT_AGE: Duration = Duration::from_hours(6);
 
 pub(super) struct FullBackups {
     context: &'static Context,

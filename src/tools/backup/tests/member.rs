@@ -208,7 +208,7 @@ impl BackupHost for SimMachine {
 
 impl MemberHost for SimMachine {
     fn capture_state(&self) -> Result<SnapshotSource, Error> {
-        Ok(self.with_applier(|applier| applier.capture(Instant::now() + Duration::from_secs(3600))))
+        Ok(self.with_applier(|applier| applier.capture(Instant::now() + Duration::from_hours(1))))
     }
 
     fn is_known_author(&self, author: SegmentAuthor) -> Option<bool> {

@@ -26,7 +26,7 @@ use crate::wire::etcdserverpb::{
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The longest pause between two requests for a full backup. Some programs change users constantly, which would cause
 /// constant downloads, so the pause doubles up to this limit. It is reset after this long without a change.
-const MAX_PAUSE: Duration = Duration::from_secs(3600);
+const MAX_PAUSE: Duration = Duration::from_hours(1);
 
 /// The comparison of the cluster with the last snapshot, or `None` while that snapshot's content is unknown. Clones
 /// share the value, and hold the lock only to read or replace it.
