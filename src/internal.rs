@@ -67,7 +67,7 @@ pub mod command {
 
 pub mod snapshot {
     pub use crate::state::snapshot::{
-        Error, Importer, IncomingSnapshot, MAX_PIECE_BYTES, ReceivedSnapshot, SnapshotSource,
+        Error, Importer, IncomingSnapshot, MAX_CHUNK_BYTES, ReceivedSnapshot, SnapshotSource,
     };
 }
 
@@ -105,7 +105,7 @@ pub mod flags {
 pub mod wire {
     pub use crate::wire::{
         DESCRIPTORS, EncodedEvent, EncodedKeyValue, Event, EventType, KeyValue, MessageCodec, PREFIX_BYTES,
-        RPCS, RawCodec, Reply, WatchPiece, authpb, etcdserverpb, health, log, membershippb, moving, peer,
+        RPCS, RawCodec, Reply, WatchChunk, authpb, etcdserverpb, health, log, membershippb, moving, peer,
         usage, v3electionpb, v3lockpb,
     };
 }

@@ -2,6 +2,7 @@
 //! store and watch), serves clients, and shuts down in order. It owns the threads, while the logic that they run lives
 //! in the lower layers.
 
+pub mod apply_batch;
 mod apply_stage;
 mod bootstrap;
 mod certificates;
@@ -23,7 +24,6 @@ mod startup;
 mod stop;
 mod thread_runtime;
 mod tuning;
-pub mod turn;
 mod vote_recorder;
 
 use std::io;
@@ -50,7 +50,7 @@ pub use open::bootstrap;
 pub(crate) use open::{OpenedStore, membership_of};
 pub(crate) use restore::{fill_from_backup, restore, restore_temporary};
 pub use run::run;
-pub use startup::note_removal;
+pub use startup::record_removal;
 use startup::{EarlyResponders, Startup};
 pub use stop::RunningServer;
 pub use tuning::persist_metrics;

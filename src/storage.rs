@@ -49,8 +49,8 @@ pub enum Error {
     #[error("{path}: {source}")]
     Io { path: String, source: std::io::Error },
     /// Stored bytes have a wrong checksum or format. Corrupt bytes are never returned as data.
-    #[error("{place} is damaged: {detail}")]
-    Damaged { place: String, detail: String },
+    #[error("{location} is damaged: {detail}")]
+    Damaged { location: String, detail: String },
     /// The WAL is intact, but belongs to another member or cluster. It has not been modified.
     #[error("the WAL in {path} belongs to {found}, but this is {expected}")]
     ForeignLog { path: String, found: wal::Owner, expected: wal::Owner },
@@ -247,13 +247,13 @@ pub trait Store: Send + Sync + 'static {
     fn evict_unread(&self) -> bool;
 
     /// Runs one step of reclaiming the space of removed changes in block files. Returns `false` if there was nothing to
-    /// do. Frees nothing until `note_verified` has reported that all values were verified after startup. Only the writer
+    /// do. Frees nothing until `record_verified` has reported that all values were verified after startup. Only the writer
     /// thread may call this method.
     fn clean(&self) -> Result<bool, Error>;
 
     /// Records that all values before revision `next` have been read and verified since startup. `None` means all
     /// values.
-    fn note_verified(&self, next: Option<FullRevision>);
+    fn record_verified(&self, next: Option<FullRevision>);
 
     fn sizes(&self) -> Sizes;
 
@@ -315,8 +315,8 @@ fn row_size(key: &[u8], value: &[u8]) -> u64 {
 /// corrupt.
 fn locate_damage<T>(directory: &Path, decoded: Result<T, Error>) -> Result<T, Error> {
     decoded.map_err(|error| match error {
-        Error::Damaged { place, detail } => {
-            Error::Damaged { place: format!("{}, {place}", directory.display()), detail }
+        Error::Damaged { location, detail } => {
+            Error::Damaged { location: format!("{}, {location}", directory.display()), detail }
         }
         other => other,
     })

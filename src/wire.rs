@@ -10,7 +10,7 @@ mod pair_fields;
 mod pair_view;
 mod raw_codec;
 mod reply;
-mod watch_piece;
+mod watch_chunk;
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::DecodeError;
@@ -22,7 +22,7 @@ pub use pair_fields::{PairFields, field_len};
 pub(crate) use pair_view::PairView;
 pub use raw_codec::RawCodec;
 pub use reply::Reply;
-pub use watch_piece::WatchPiece;
+pub use watch_chunk::WatchChunk;
 
 /// The length of a gRPC message prefix: one byte for the compression flag, and four for the length.
 pub const PREFIX_BYTES: usize = 5;

@@ -69,7 +69,7 @@ impl SnapshotBase {
     /// Returns the snapshot's outline, and its most recently written key with the revision of that write.
     pub fn inspect(&self) -> Result<(SnapshotOutline, Option<(Bytes, i64)>), Error> {
         let mut live = HashMap::new();
-        self.file.visit_changes(&mut |change| note_change(&mut live, change))?;
+        self.file.visit_changes(&mut |change| apply_change(&mut live, change))?;
         let newest = live.into_iter().max_by_key(|(_, at)| *at).map(|(key, at)| (key.into(), at.main.0));
         let users = UserDirectory::of_rows(self.rows().filter_map(auth_row))
             .map_err(|error| Error::damaged("the snapshot", error))?;
@@ -147,7 +147,7 @@ impl SnapshotBase {
         let mut live = HashMap::new();
         self.visit(archive, head, &mut |effect| {
             match effect {
-                Effect::Change(change) => note_change(&mut live, change)?,
+                Effect::Change(change) => apply_change(&mut live, change)?,
                 Effect::Row(TableWrite { table, key, value: None }) => drop(rows.remove(&(table, key))),
                 Effect::Row(TableWrite { table, key, value: Some(value) }) => {
                     rows.insert((table, Bytes::copy_from_slice(&key)), Bytes::copy_from_slice(&value));
@@ -193,7 +193,7 @@ impl SnapshotBase {
 }
 
 /// Updates `live`, which maps each existing key to the revision of its latest put.
-fn note_change(live: &mut HashMap<Box<[u8]>, FullRevision>, change: StoredChange) -> Result<(), Error> {
+fn apply_change(live: &mut HashMap<Box<[u8]>, FullRevision>, change: StoredChange) -> Result<(), Error> {
     let pair = KeyValue::decode(change.pair).map_err(|error| Error::damaged("the snapshot", error))?;
     // A pair without a key is only the placeholder of a restore with `--bump-revision`.
     if change.tombstone || pair.key.is_empty() {

@@ -101,7 +101,7 @@ impl Archive {
             replay.apply(effect).map_err(|reason| Error::damaged(name, reason))
         })?;
         if let Some(segment) = own_segment {
-            replay.note_author(&segment);
+            replay.record_author(&segment);
         }
         for segment in self.chain(full_backup, last) {
             let (segment, entries) = match segment {
@@ -337,7 +337,7 @@ impl Replay {
         entries: Vec<(RestorePoint, Bytes)>,
         bounds: Bounds,
     ) -> Result<bool, &'static str> {
-        self.note_author(segment);
+        self.record_author(segment);
         self.has_old_users = segment.has_old_users();
         let times = &segment.header.times;
         for (after, mut effects) in entries {

@@ -139,7 +139,7 @@ impl<T> Sender<T> {
     }
 
     /// Returns whether the inbox is below its capacity.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.0.state.lock().items.len() < self.0.capacity
     }
 }

@@ -69,7 +69,7 @@ impl Decoder {
                 None if message.retired.contains(&number)
                     && matches!(raw, Raw::Number(0) | Raw::Bytes([])) => {}
                 None => {
-                    self.note(Error::UnknownField { message: message.name, number });
+                    self.record_flaw(Error::UnknownField { message: message.name, number });
                     count_collection(&mut self.collections_left)?;
                     push(map, &number.to_string(), unknown_value(raw));
                 }
@@ -156,12 +156,12 @@ impl Decoder {
     fn text(&mut self, field: &Field, raw: Option<Raw<'_>>) -> Result<String, Error> {
         let bytes = bytes_of(raw)?;
         Ok(String::from_utf8(bytes.to_vec()).unwrap_or_else(|_invalid| {
-            self.note(Error::InvalidText(field.name));
+            self.record_flaw(Error::InvalidText(field.name));
             String::from_utf8_lossy(bytes).into_owned()
         }))
     }
 
-    fn note(&mut self, flaw: Error) {
+    fn record_flaw(&mut self, flaw: Error) {
         let first = if self.is_in_status { &mut self.flaws.in_status } else { &mut self.flaws.elsewhere };
         first.get_or_insert(flaw);
     }

@@ -250,7 +250,7 @@ impl Persist {
         // The snapshot's values were just written, so they need no verification.
         self.next_verification = None;
         self.digester = StoreDigester::for_store(&self.reader, &self.store);
-        self.store.note_verified(None);
+        self.store.record_verified(None);
         self.defrag_callers.extend(self.queued_defrags.drain(..).map(|(_, reply)| reply));
         self.finish_defragment(&Ok(()));
         if store_swap.compaction_is_open {

@@ -121,8 +121,8 @@ pub enum HubResponse {
 /// until the response is dropped.
 #[derive(Debug)]
 pub struct QueuedResponse {
-    pub(crate) answer: HubResponse,
-    /// Events that are shared with other watchers' responses. If set, `answer` has no events until
+    pub(crate) hub_response: HubResponse,
+    /// Events that are shared with other watchers' responses. If set, `hub_response` has no events until
     /// `into_response` copies these into it.
     pub(crate) shared: Option<Arc<SharedEvents>>,
     _permit: Option<OwnedSemaphorePermit>,

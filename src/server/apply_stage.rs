@@ -1,8 +1,8 @@
 //! The apply stage, which applies committed entries to the state machine, and installs and captures snapshots.
 //!
 //! An *apply batch* is a group of entries that are applied and then published together. This file runs and times each
-//! batch. `apply_stage/thread.rs` decides when and on which thread, `server/turn.rs` orders the steps within a batch,
-//! and `pipeline/apply.rs` holds the state machine's rules.
+//! batch. `apply_stage/thread.rs` decides when and on which thread, `server/apply_batch.rs` orders the steps within
+//! a batch, and `pipeline/apply.rs` holds the state machine's rules.
 
 mod alarm_log;
 mod backup;
@@ -22,7 +22,7 @@ use crate::pipeline::apply::Applier;
 use crate::pipeline::consensus::{CommittedEntry, Handle, Install, Progress};
 use crate::pipeline::persist::Mailbox;
 use crate::pipeline::watch::HubInput;
-use crate::server::turn::{ApplyTurn, Error};
+use crate::server::apply_batch::{ApplyBatch, Error};
 use crate::state::snapshot::SnapshotSource;
 use crate::storage::datadir::Format;
 use crate::telemetry::audit::AppliedChanges;
@@ -70,8 +70,8 @@ impl ApplyStage {
         self
     }
 
-    fn next_batch(&mut self, more_is_queued: bool) -> (ApplyTurn<'_>, &mut StageObserver) {
-        let batch = ApplyTurn {
+    fn next_batch(&mut self, more_is_queued: bool) -> (ApplyBatch<'_>, &mut StageObserver) {
+        let batch = ApplyBatch {
             applier: &mut self.applier,
             mailbox: &self.mailbox,
             hub: &mut self.hub,

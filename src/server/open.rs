@@ -176,7 +176,7 @@ impl OpenedLog {
         let HardState { term, vote, .. } = self.content.hard_state;
         if voted_in > 0 && (term < voted_in || (term == voted_in && vote == 0)) {
             return Err(Error::DamagedLog(storage::Error::Damaged {
-                place: self.data_dir.log().display().to_string(),
+                location: self.data_dir.log().display().to_string(),
                 detail: format!("it is outdated, because it lacks this member's vote in term {voted_in}"),
             }));
         }

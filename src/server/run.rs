@@ -66,7 +66,7 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
     let result = runtime.block_on(async {
         let mut signals = process::StopSignals::listen()?;
         let mut running = match server::start(config.clone(), max_open_files, server::Opened::default()).await {
-            Err(server::Error::Removed(_)) if server::note_removal(&config)? => return restart_to_rejoin(),
+            Err(server::Error::Removed(_)) if server::record_removal(&config)? => return restart_to_rejoin(),
             started => started?,
         };
         early_stop = None;
@@ -95,7 +95,7 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
             }
         };
         running.stop().await?;
-        if is_removed && server::note_removal(&config)? {
+        if is_removed && server::record_removal(&config)? {
             // Restart only if no shutdown signal has arrived while the server was stopping.
             if tokio::time::timeout(SIGNAL_DELIVERY_TIME, signals.wait()).await.is_err() {
                 return restart_to_rejoin();

@@ -31,7 +31,7 @@ use crate::telemetry::metrics::Metrics;
 use backup::BackupReader;
 use damage::FoundDamage;
 pub(super) use damage::record_damage;
-pub use directory::note_removal;
+pub use directory::record_removal;
 pub(super) use directory::record_restore;
 pub(super) use probes::EarlyResponders;
 pub(super) use standby::check_standby_flag;

@@ -38,7 +38,7 @@ impl Alarms {
             rows.iter().map(|(key, value)| Some((Alarm::from_row(key)?, value == SUSPENDED))).collect();
         let Some(alarms) = alarms else {
             let detail = "a row is not 12 bytes long".to_owned();
-            return Err(Error::Damaged { place: "the alarm table".to_owned(), detail });
+            return Err(Error::Damaged { location: "the alarm table".to_owned(), detail });
         };
         Ok(Self { active: Arc::new(ArcSwap::from_pointee(alarms)) })
     }

@@ -111,7 +111,7 @@ impl Leases {
         let mut inner = Inner { keys, ..Inner::default() };
         for (key, value) in store.table(Table::Lease)? {
             let (id, lease) = from_row(&key, &value).ok_or_else(|| Error::Damaged {
-                place: "the lease table".to_owned(),
+                location: "the lease table".to_owned(),
                 detail: format!("the row {key:02x?} has {} bytes", value.len()),
             })?;
             inner.leases.insert(id, lease);
@@ -119,7 +119,7 @@ impl Leases {
         }
         if let Some(id) = inner.keys.leases().filter(|id| !inner.leases.contains_key(id)).min() {
             let detail = format!("lease {id} of key {:?} is missing", inner.keys.keys(id)[0]);
-            return Err(Error::Damaged { place: "the lease table".to_owned(), detail });
+            return Err(Error::Damaged { location: "the lease table".to_owned(), detail });
         }
         Ok(Self(Arc::new(Mutex::new(inner))))
     }

@@ -75,8 +75,8 @@ impl Membership {
         let mut membership = Self::default();
         for (key, value) in store.table(Table::Member)? {
             let damaged = |detail: String| {
-                let place = format!("the member table, row {key:02x?}");
-                Error::Damaged { place, detail }
+                let location = format!("the member table, row {key:02x?}");
+                Error::Damaged { location, detail }
             };
             if key == DOWNGRADE || key == MIXED {
                 let version =

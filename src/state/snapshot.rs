@@ -17,9 +17,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 #[cfg(test)]
-pub(crate) use export::Pieces;
+pub(crate) use export::Chunks;
 pub use export::SnapshotSource;
-pub use format::MAX_PIECE_BYTES;
+pub use format::MAX_CHUNK_BYTES;
 pub use import::{Importer, IncomingSnapshot, ReceivedSnapshot};
 
 use crate::base::ids::{LogPosition, Revision};

@@ -222,6 +222,6 @@ impl Blocks {
 
     fn missing_block_error(&self, at: FullRevision) -> Error {
         let detail = "a block that the index names is missing".to_owned();
-        Error::Damaged { place: format!("{}, revision {}", self.directory.display(), at.main), detail }
+        Error::Damaged { location: format!("{}, revision {}", self.directory.display(), at.main), detail }
     }
 }

@@ -60,8 +60,8 @@ fn unseal(sealed: &[u8]) -> Option<&[u8]> {
     (u32::from_le_bytes(*checksum) == of(&[bytes])).then_some(bytes)
 }
 
-fn damaged(place: String) -> Error {
-    Error::Damaged { place, detail: "its checksum is wrong".to_owned() }
+fn damaged(location: String) -> Error {
+    Error::Damaged { location, detail: "its checksum is wrong".to_owned() }
 }
 
 /// The precomputed effect on a CRC32C of appending a byte string. Applying it takes one multiplication, whatever the

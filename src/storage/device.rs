@@ -118,7 +118,10 @@ pub(super) fn count_failed_read(path: &Path, source: io::Error, failures: &mut u
     if *failures < MAX_FAILED_READS {
         return Ok(());
     }
-    Err(Error::Damaged { place: path.display().to_string(), detail: format!("it cannot be read: {source}") })
+    Err(Error::Damaged {
+        location: path.display().to_string(),
+        detail: format!("it cannot be read: {source}"),
+    })
 }
 
 /// Drops a file from the page cache, so that later reads, including those of the next startup, see what is on the

@@ -28,7 +28,7 @@ const ZERO_BYTES: usize = 1 << 20;
 /// Changes to file names are durable after `sync_directory`.
 pub trait Disk: Send + Sync + 'static {
     /// Returns the directory's path for error messages.
-    fn place(&self) -> String;
+    fn location(&self) -> String;
 
     fn list(&self) -> Result<Vec<String>, Error>;
 
@@ -140,7 +140,7 @@ impl RealDisk {
 }
 
 impl Disk for RealDisk {
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         self.directory.display().to_string()
     }
 

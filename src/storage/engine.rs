@@ -367,8 +367,8 @@ impl Engine {
     }
 
     fn damaged(&self, detail: &str) -> Error {
-        let place = database_path(&self.directory, self.live.load().number).display().to_string();
-        Error::Damaged { place, detail: detail.to_owned() }
+        let location = database_path(&self.directory, self.live.load().number).display().to_string();
+        Error::Damaged { location, detail: detail.to_owned() }
     }
 
     /// Removes unfinished copies and replaced databases, keeping the database numbered `live`.
@@ -377,8 +377,8 @@ impl Engine {
     /// `Damaged` if `CURRENT` points to another database, because an earlier replacement failed halfway. I/O errors.
     fn remove_copies(&self, live: u64) -> Result<(), Error> {
         if read_manifest(&self.directory)? != Some(live) {
-            let place = self.directory.join(CURRENT).display().to_string();
-            return Err(Error::Damaged { place, detail: "it does not name the open database".to_owned() });
+            let location = self.directory.join(CURRENT).display().to_string();
+            return Err(Error::Damaged { location, detail: "it does not name the open database".to_owned() });
         }
         remove_obsolete(&self.directory, live)
     }

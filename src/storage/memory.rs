@@ -245,7 +245,7 @@ impl Store for MemoryStore {
         Ok(false)
     }
 
-    fn note_verified(&self, _: Option<FullRevision>) {}
+    fn record_verified(&self, _: Option<FullRevision>) {}
 
     fn scrub(&self, _: FullRevision, _: u64) -> Result<Option<FullRevision>, Error> {
         Ok(None)

@@ -265,7 +265,7 @@ impl Store for DiskStore {
         self.clean_for(&mut self.writer.lock(), Goal::Margin)
     }
 
-    fn note_verified(&self, next: Option<FullRevision>) {
+    fn record_verified(&self, next: Option<FullRevision>) {
         let unverified = &mut self.writer.lock().cleaner.unverified;
         *unverified = unverified.zip(next).map(|(known, next)| known.max(next));
     }

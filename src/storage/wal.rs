@@ -387,7 +387,7 @@ impl Wal {
             return Ok(());
         }
         let source = std::io::Error::other("an earlier write failed, so the WAL rejects all further writes");
-        Err(Error::Io { path: self.disk.place(), source })
+        Err(Error::Io { path: self.disk.location(), source })
     }
 
     fn fail_on(&mut self, result: Result<(), Error>) -> Result<(), Error> {

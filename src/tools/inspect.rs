@@ -143,7 +143,7 @@ impl Report {
 
     fn inspect_wal(&mut self, directory: &Path, summary: &mut Summary) -> Result<(), Error> {
         let disk = RealDisk::existing(directory);
-        writeln!(self.text, "log {}", disk.place())?;
+        writeln!(self.text, "log {}", disk.location())?;
         let mut printed = Ok(());
         wal::inspect(&disk, &mut |record| {
             summary.add_record(&record);

@@ -111,7 +111,7 @@ impl OutgoingMessage {
 
     /// Returns the next chunk to send. Returns `None` at the end of the message, or if more key-value pairs must be
     /// read first.
-    pub fn next_piece(&mut self) -> Option<Bytes> {
+    pub fn next_chunk(&mut self) -> Option<Bytes> {
         let (chunk, ends_part) = match self.parts.front_mut()? {
             Part::Encoded(chunk) => (std::mem::take(chunk), true),
             Part::Gap(gap) => {
@@ -130,7 +130,7 @@ impl OutgoingMessage {
         Some(chunk)
     }
 
-    /// Takes the reader for the remaining key-value pairs, after `next_piece` has returned `None`. If the whole message
+    /// Takes the reader for the remaining key-value pairs, after `next_chunk` has returned `None`. If the whole message
     /// has been sent, drops the reader and returns `None`.
     pub fn take_reader(&mut self) -> Option<PairReader> {
         self.reader.take().filter(|_| self.remaining > 0)
@@ -326,7 +326,7 @@ mod tests {
     fn sent(mut message: OutgoingMessage) -> Vec<Bytes> {
         let mut chunks = Vec::new();
         loop {
-            chunks.extend(std::iter::from_fn(|| message.next_piece()));
+            chunks.extend(std::iter::from_fn(|| message.next_chunk()));
             let Some(mut reader) = message.take_reader() else { break };
             message.resume(reader().expect("no read error"), reader);
         }

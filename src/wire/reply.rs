@@ -48,11 +48,11 @@ impl Reply {
 
     /// Creates a reply from a message whose key-value pairs have all been supplied. A long message is streamed, and the
     /// chunks of a short one are joined.
-    pub fn of_pieces(mut message: OutgoingMessage) -> Self {
+    pub fn of_chunks(mut message: OutgoingMessage) -> Self {
         if message.is_long() {
             return Self::Streamed(message);
         }
-        let chunks: Vec<_> = std::iter::from_fn(|| message.next_piece()).collect();
+        let chunks: Vec<_> = std::iter::from_fn(|| message.next_chunk()).collect();
         Self::Whole(chunks.concat().into())
     }
 
@@ -82,7 +82,7 @@ impl Reply {
             Self::Streamed(mut message) => {
                 let mut framed = BytesMut::new();
                 loop {
-                    while let Some(chunk) = message.next_piece() {
+                    while let Some(chunk) = message.next_chunk() {
                         framed.extend_from_slice(&chunk);
                     }
                     let Some(mut reader) = message.take_reader() else { break framed.freeze() };

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use decklog::internal::ids::{FullRevision, LogIndex, LogPosition, Term};
 use decklog::internal::pipeline::Applier;
-use decklog::internal::snapshot::{Error, Importer, MAX_PIECE_BYTES};
+use decklog::internal::snapshot::{Error, Importer, MAX_CHUNK_BYTES};
 use decklog::internal::state::{Keyspace, Membership, ReplicatedState, Tables};
 use decklog::internal::storage::{
     Error as StoreError, MemoryStore, Removal, RowCheck, Sizes, Store, StoreBatch, StoredChange, Table,
@@ -224,7 +224,7 @@ fn a_claimed_record_length_allocates_no_memory() {
         let chunks = [chunk(0, &record_start), chunk(1, &[0; 1000])];
         let refused = with_memory_limit(2000, SNAPSHOT_MEMORY_FACTOR, || receive(&chunks));
         assert!(refused.is_err(), "an incomplete record was accepted");
-        let longer = [chunk(0, &[record_start, vec![0; MAX_PIECE_BYTES]].concat())];
+        let longer = [chunk(0, &[record_start, vec![0; MAX_CHUNK_BYTES]].concat())];
         assert!(
             matches!(receive(&longer), Err(Error::Damaged(_))),
             "a piece above the maximum size was accepted"
@@ -310,7 +310,7 @@ impl Store for GeneratedStore {
         Ok(false)
     }
 
-    fn note_verified(&self, _: Option<FullRevision>) {}
+    fn record_verified(&self, _: Option<FullRevision>) {}
 
     fn scrub(&self, _: FullRevision, _: u64) -> Result<Option<FullRevision>, StoreError> {
         Ok(None)
@@ -369,7 +369,7 @@ fn transfer_memory_does_not_depend_on_snapshot_size() {
         let importer = Importer::new(move || Ok(into.clone() as Arc<dyn Store>));
         let received = with_memory_limit(1, MAX_TRANSFER_BYTES, || {
             let mut incoming = importer.begin().expect("the importer is free");
-            for chunk in applier.capture(Instant::now() + Duration::from_secs(600)).pieces() {
+            for chunk in applier.capture(Instant::now() + Duration::from_secs(600)).chunks() {
                 incoming.write(&chunk.expect("the piece is read")).expect("the piece is valid");
             }
             incoming.finish().expect("the snapshot is complete")

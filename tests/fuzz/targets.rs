@@ -139,6 +139,6 @@ fn receive(chunks: impl IntoIterator<Item = Bytes>) -> Result<ReceivedSnapshot, 
 fn pass_on(received: ReceivedSnapshot) {
     let position = received.position();
     let applier = Applier::new(received.state, position);
-    let chunks = capture(&applier).pieces().map(|chunk| chunk.expect("an accepted state can be sent"));
+    let chunks = capture(&applier).chunks().map(|chunk| chunk.expect("an accepted state can be sent"));
     receive(chunks).expect("an accepted state is accepted again");
 }

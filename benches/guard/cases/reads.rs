@@ -82,7 +82,7 @@ fn respond(machine: &StateMachine, pairs: usize, requests: &[RangeRequest]) {
                 assert!(message.len() > pairs * value_bytes);
             }
             Ok(RangeOutput::Complete(Reply::Streamed(mut message))) => {
-                let chunks = std::iter::from_fn(|| message.next_piece());
+                let chunks = std::iter::from_fn(|| message.next_chunk());
                 assert!(chunks.map(|chunk| chunk.len()).sum::<usize>() > pairs * VALUE_BYTES);
             }
             _ => panic!("the range fails or is too large"),

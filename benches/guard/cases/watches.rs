@@ -13,7 +13,7 @@ use decklog::internal::watch::{
     HubInput, HubLimits, HubOptions, HubResponse, HubThread, StreamRequests, StreamResponses, WatchCreate,
     WatchOptions, connect,
 };
-use decklog::internal::wire::WatchPiece;
+use decklog::internal::wire::WatchChunk;
 use decklog::internal::wire::etcdserverpb::ResponseHeader;
 
 use super::machine::{StateMachine, entry};
@@ -72,7 +72,7 @@ impl WatchedHub {
             (requests, responses)
         };
         let streams = (0..STREAMS).map(|_| open()).collect();
-        hub.turn(now).expect("the hub reads nothing yet");
+        hub.run_iteration(now).expect("the hub reads nothing yet");
         let mut this = Self { hub, input, front, streams, now };
         assert_eq!(this.deliver(), 0, "the first responses contain events");
         this
@@ -80,12 +80,12 @@ impl WatchedHub {
 
     /// Encodes all available responses. Returns the number of events.
     fn deliver(&mut self) -> usize {
-        self.hub.turn(self.now).expect("the store is readable");
+        self.hub.run_iteration(self.now).expect("the store is readable");
         poll(&mut self.front);
         let mut events = 0;
         for (_, responses) in &mut self.streams {
             // As in the server, several messages of a stream are encoded into one chunk.
-            let mut chunk = WatchPiece::default();
+            let mut chunk = WatchChunk::default();
             while let Poll::Ready(Some(queued)) = responses.poll_next(&mut context()) {
                 if let HubResponse::Events { id, revision, events: batch, .. } = queued.into_response() {
                     events += batch.len();

@@ -287,7 +287,7 @@ impl ResponseBody {
             call.ended_with(code_in(headers));
             return Self::Grpc { inner, framing, call: None, cancellation };
         }
-        call.is_answered();
+        call.response_started();
         Self::Grpc { inner, framing, call: Some(call), cancellation }
     }
 
@@ -295,7 +295,7 @@ impl ResponseBody {
     pub fn of_reply(reply: Reply, mut call: Call, cancellation: Cancellation) -> http::Response<Self> {
         let mut response = http::Response::new(match reply {
             Reply::Whole(message) => {
-                call.is_answered();
+                call.response_started();
                 Self::Unary { message, call: Some(call) }
             }
             Reply::Streamed(streamed) => {

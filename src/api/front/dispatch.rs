@@ -256,7 +256,7 @@ impl Dispatcher {
             return ResponseBody::of_http(not_ready("membership", &reason));
         }
         if serves.peer
-            && let Some(response) = self.peer_http.answer(&request)
+            && let Some(response) = self.peer_http.respond(&request)
         {
             return ResponseBody::of_http(response);
         }
@@ -267,7 +267,7 @@ impl Dispatcher {
             return ResponseBody::of_http(response);
         }
         let _guard = self.in_flight.enter();
-        ResponseBody::of_http(self.http.answer(&request, serves.http).await)
+        ResponseBody::of_http(self.http.respond(&request, serves.http).await)
     }
 
     async fn json(

@@ -11,7 +11,7 @@ use tonic::codec::Streaming;
 
 use super::body::RequestBody;
 use super::streamed_body;
-use super::unary_calls::answer;
+use super::unary_calls::respond;
 use crate::api::rpc;
 use crate::api::rpc::Rule::{self, Admin, ByRequest, Public, User};
 use crate::api::v2::V2Api;
@@ -52,7 +52,7 @@ pub struct Services {
 /// Creates a unary handler that calls a method of a service.
 macro_rules! by_service {
     ($service:ident.$method:ident) => {
-        |services, message| answer(message, |request| services.$service.$method(request))
+        |services, message| respond(message, |request| services.$service.$method(request))
     };
 }
 
@@ -62,7 +62,7 @@ macro_rules! by_service {
 macro_rules! confirmed {
     ($rule:ident, $service:ident.$method:ident) => {
         |services, message| {
-            answer(message, |request| {
+            respond(message, |request| {
                 Box::pin(async move {
                     services.auth.guard.check_linearizable(Rule::$rule, request.extensions()).await?;
                     services.$service.$method(request).await
@@ -87,8 +87,8 @@ macro_rules! by_tonic {
 #[rustfmt::skip]
 const CALLS: &[RpcRow] = &[
     call("/etcdserverpb.KV/Put", ByRequest, Writes, by_service!(kv.put)),
-    call("/etcdserverpb.KV/Range", ByRequest, Reads, |services, message| Box::pin(async move { services.kv.answer_range(message.decode()?).await })).served_by_learners(),
-    call("/etcdserverpb.KV/Txn", ByRequest, DependsOnTxn, |services, message| Box::pin(async move { services.kv.answer_txn(message.decode()?).await })),
+    call("/etcdserverpb.KV/Range", ByRequest, Reads, |services, message| Box::pin(async move { services.kv.respond_to_range(message.decode()?).await })).served_by_learners(),
+    call("/etcdserverpb.KV/Txn", ByRequest, DependsOnTxn, |services, message| Box::pin(async move { services.kv.respond_to_txn(message.decode()?).await })),
     call("/etcdserverpb.KV/DeleteRange", ByRequest, Writes, by_service!(kv.delete_range)),
     stream("/etcdserverpb.Watch/Watch", ByRequest, Reads, |services, request| Box::pin(services.watch(request))).long_lived(),
     stream("/etcdserverpb.Lease/LeaseKeepAlive", ByRequest, Writes, |services, request| Box::pin(ready(services.keep_alive(request)))).essential().long_lived(),

@@ -88,7 +88,7 @@ impl<'a> Query<'a> {
 
 impl HttpEndpoints {
     /// Returns the response to a request for one of the endpoints in `scope`.
-    pub async fn answer<B>(&self, request: &Request<B>, scope: HttpScope) -> HttpResponse {
+    pub async fn respond<B>(&self, request: &Request<B>, scope: HttpScope) -> HttpResponse {
         let mut response = self.route(request, scope).await;
         // A malformed request is rejected before its origin is checked, so it gets no CORS headers.
         if scope == HttpScope::All && response.status() != StatusCode::BAD_REQUEST {

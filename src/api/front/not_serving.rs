@@ -168,7 +168,7 @@ impl NotServing {
             }
             Self::Starting(metrics, _) => Some(metrics_response(metrics.text(|_| {}), request.headers())),
             Self::Unhealthy(endpoints) | Self::Removed(endpoints) => {
-                Some(endpoints.answer(request, HttpScope::Metrics).await)
+                Some(endpoints.respond(request, HttpScope::Metrics).await)
             }
         }
     }

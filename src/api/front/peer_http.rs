@@ -24,7 +24,7 @@ pub struct PeerEndpoints {
 
 impl PeerEndpoints {
     /// Returns the response to a request for `/members` or `/version`, or `None` for any other valid path.
-    pub fn answer<B>(&self, request: &Request<B>) -> Option<HttpResponse> {
+    pub fn respond<B>(&self, request: &Request<B>) -> Option<HttpResponse> {
         let path = match path(request) {
             Ok(path) => path,
             Err(response) => return Some(*response),

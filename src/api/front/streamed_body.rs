@@ -92,7 +92,7 @@ impl<P: ChunkSource + Unpin> http_body::Body for StreamedBody<P> {
 
 impl ChunkSource for WatchResponses {
     fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        self.poll_piece(context)
+        self.poll_next_chunk(context)
     }
 }
 
@@ -119,7 +119,7 @@ impl ChunkSource for LongResponse {
                     }
                 }
             }
-            if let Some(chunk) = self.message.next_piece() {
+            if let Some(chunk) = self.message.next_chunk() {
                 return Poll::Ready(Some(Ok(chunk)));
             }
             match self.message.take_reader() {

@@ -38,7 +38,7 @@ impl Message {
 }
 
 /// Decodes a request, calls a method of a generated service trait with it, and encodes the response.
-pub fn answer<'a, Q, A>(
+pub fn respond<'a, Q, A>(
     message: Message,
     method: impl FnOnce(tonic::Request<Q>) -> Boxed<'a, tonic::Response<A>>,
 ) -> Boxed<'a, Reply>

@@ -156,7 +156,7 @@ impl KvService {
     ///
     /// # Errors
     /// See Range.
-    pub async fn answer_range(&self, request: Request<pb::RangeRequest>) -> Result<Reply, Status> {
+    pub async fn respond_to_range(&self, request: Request<pb::RangeRequest>) -> Result<Reply, Status> {
         let (_, extensions, request) = request.into_parts();
         self.check_learner(request.serializable)?;
         validate::range(&request)?;
@@ -187,7 +187,7 @@ impl KvService {
     ///
     /// # Errors
     /// See Txn.
-    pub async fn answer_txn(&self, request: Request<pb::TxnRequest>) -> Result<Reply, Status> {
+    pub async fn respond_to_txn(&self, request: Request<pb::TxnRequest>) -> Result<Reply, Status> {
         let (_, extensions, request) = request.into_parts();
         if self.checks_store_quota_first() {
             self.quota.check(validate::txn_cost(&request)).await?;
@@ -232,7 +232,7 @@ impl KvService {
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
-        Ok(Response::new(self.answer_range(request).await?.into_message().await?))
+        Ok(Response::new(self.respond_to_range(request).await?.into_message().await?))
     }
 
     type RangeStreamStream = range_stream::RangeChunks;
@@ -282,7 +282,7 @@ impl Kv for KvService {
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
-        Ok(Response::new(self.answer_txn(request).await?.into_message().await?))
+        Ok(Response::new(self.respond_to_txn(request).await?.into_message().await?))
     }
 
     async fn compact(

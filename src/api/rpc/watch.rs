@@ -26,7 +26,7 @@ use crate::telemetry::subject::CallSubject;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::watch_create_request::FilterType;
 use crate::wire::etcdserverpb::watch_request::RequestUnion;
-use crate::wire::{EncodedEvent, WatchPiece};
+use crate::wire::{EncodedEvent, WatchChunk};
 
 /// The watch service. Cheap to clone.
 #[derive(Clone)]
@@ -174,8 +174,8 @@ pub struct WatchResponses {
 impl WatchResponses {
     /// Polls for the next chunk, which holds the available responses as complete encoded messages. An error terminates
     /// the stream.
-    pub fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        let mut chunk = WatchPiece::default();
+    pub fn poll_next_chunk(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+        let mut chunk = WatchChunk::default();
         while !chunk.is_full() {
             if let Some(fragment) = self.fragments.pop_front() {
                 if let Err(status) = chunk.add(&fragment) {
@@ -205,10 +205,10 @@ impl WatchResponses {
         Poll::Ready(Some(Ok(chunk.into_bytes())))
     }
 
-    fn add(&mut self, response: QueuedResponse, chunk: &mut WatchPiece) -> Result<(), Status> {
+    fn add(&mut self, response: QueuedResponse, chunk: &mut WatchChunk) -> Result<(), Status> {
         if !self.metrics.are_extensive() {
-            return match (&response.shared, &response.answer) {
-                (None, _) => self.encode(response.answer, chunk),
+            return match (&response.shared, &response.hub_response) {
+                (None, _) => self.encode(response.hub_response, chunk),
                 (Some(shared), HubResponse::Events { id, revision, fragments: false, .. }) => chunk
                     .add_event_fields(*id, *revision, shared.fields(), |revision| self.headers.at(revision)),
                 (Some(_), _) => self.encode(response.into_response(), chunk),
@@ -230,7 +230,7 @@ impl WatchResponses {
         Ok(())
     }
 
-    fn encode(&mut self, hub_response: HubResponse, chunk: &mut WatchPiece) -> Result<(), Status> {
+    fn encode(&mut self, hub_response: HubResponse, chunk: &mut WatchChunk) -> Result<(), Status> {
         let response = match hub_response {
             HubResponse::Events { id, revision, events, fragments: false } => {
                 return chunk.add_events(id, revision, &events, |revision| self.headers.at(revision));

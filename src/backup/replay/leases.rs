@@ -118,7 +118,7 @@ impl Replay {
     }
 
     /// Notes who has written `segment`, which is either the full backup's or the next one to apply.
-    pub(super) fn note_author(&mut self, segment: &Segment) {
+    pub(super) fn record_author(&mut self, segment: &Segment) {
         if !segment.is_by_follower() {
             self.followed = None;
         } else if self.followed.is_none() {

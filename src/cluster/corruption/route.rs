@@ -66,7 +66,7 @@ pub(super) enum HashCallError {
 
 /// The JSON body of a `/members/hashkv` response. etcd omits fields that are zero.
 #[derive(Deserialize, Serialize)]
-struct Answer {
+struct HashKvResponse {
     header: Header,
     #[serde(default, skip_serializing_if = "is_zero")]
     hash: u32,
@@ -90,12 +90,12 @@ impl PeerHash {
         let Self { hash: HashKv { hash, compacted, revision }, current } = self;
         let header = Header { revision: current.0 };
         let response =
-            Answer { header, hash, compact_revision: compacted.0, hash_revision: Some(revision.0) };
+            HashKvResponse { header, hash, compact_revision: compacted.0, hash_revision: Some(revision.0) };
         serde_json::to_string(&response).expect("numbers can be written as JSON")
     }
 
     fn from_json(body: &[u8], requested: Revision) -> Result<Self, serde_json::Error> {
-        let Answer { header, hash, compact_revision, hash_revision } = serde_json::from_slice(body)?;
+        let HashKvResponse { header, hash, compact_revision, hash_revision } = serde_json::from_slice(body)?;
         let current = Revision(header.revision);
         let revision =
             hash_revision.map_or(if requested == Revision(0) { current } else { requested }, Revision);

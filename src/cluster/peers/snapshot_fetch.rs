@@ -192,7 +192,7 @@ async fn forward_until_stalled(chunks: mpsc::Receiver<ChunkResult>, outgoing: mp
 /// Reads the snapshot into `chunks`, until it is complete or the receiver is dropped. Must run on a thread that may
 /// block.
 fn read_chunks(source: SnapshotSource, chunks: &mpsc::Sender<ChunkResult>, count_bytes: impl Fn(usize)) {
-    for chunk in source.pieces() {
+    for chunk in source.chunks() {
         let chunk = chunk.map(|data| pb::SnapshotPiece { message: None, data });
         let chunk = chunk.map_err(|error| Status::internal(error.to_string()));
         count_bytes(chunk.as_ref().map_or(0, pb::SnapshotPiece::encoded_len));

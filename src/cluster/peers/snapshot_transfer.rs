@@ -200,7 +200,7 @@ fn read_chunks(
     chunks: &mpsc::Sender<pb::SnapshotPiece>,
 ) -> Result<(), snapshot::Error> {
     let mut message = Some(to_wire(message));
-    for chunk in source.pieces() {
+    for chunk in source.chunks() {
         let chunk = pb::SnapshotPiece { message: message.take(), data: chunk? };
         if chunks.blocking_send(chunk).is_err() {
             break;

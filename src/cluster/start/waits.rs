@@ -154,8 +154,8 @@ pub(crate) enum Wait {
     )]
     RecoveryStartedElsewhere(String),
     #[error(
-        "{place}. Before you use this data here instead, note that {loss}",
-        place = without_quorum(.0),
+        "{situation}. Before you use this data here instead, note that {loss}",
+        situation = without_quorum(.0),
         loss = .1
     )]
     MisplacedWithoutQuorum(Box<Wait>, Box<Wait>),

@@ -363,7 +363,7 @@ fn to_raft(stored: WalEntry) -> Result<Entry, Error> {
         2 => true,
         kind => {
             let detail = format!("it has type {kind}, which this version does not support");
-            return Err(Error::Damaged { place: format!("log entry {index}"), detail });
+            return Err(Error::Damaged { location: format!("log entry {index}"), detail });
         }
     };
     let mut entry = Entry { index, term, ..Entry::default() };

@@ -171,8 +171,8 @@ mod tests {
         pending.appended(7, 2, sequence, replies);
         let (sequence, forwarded_data, replies, mut forwarded) = entry(&mut pending);
         pending.forwarded(2, sequence, replies);
-        pending.committed(at(7, 2), &local_data).answer(done(), &mut Outbox::default());
-        pending.committed(at(8, 2), &forwarded_data).answer(done(), &mut Outbox::default());
+        pending.committed(at(7, 2), &local_data).respond(done(), &mut Outbox::default());
+        pending.committed(at(8, 2), &forwarded_data).respond(done(), &mut Outbox::default());
         assert_eq!(appended.try_recv(), Ok(Ok(Outcome::LeaseCheckpoint)));
         assert_eq!(forwarded.try_recv(), Ok(Ok(Outcome::LeaseCheckpoint)));
     }
@@ -216,7 +216,7 @@ mod tests {
         pending.appended(7, 2, sequence, replies);
         let (sequence, data, replies, mut new) = entry(&mut pending);
         pending.appended(7, 4, sequence, replies);
-        pending.committed(at(7, 4), &data).answer(done(), &mut Outbox::default());
+        pending.committed(at(7, 4), &data).respond(done(), &mut Outbox::default());
         assert_eq!(old.try_recv(), Ok(Err(ConsensusError::LeaderChanged)));
         assert_eq!(new.try_recv(), Ok(Ok(Outcome::LeaseCheckpoint)));
     }

@@ -237,7 +237,7 @@ impl Progress {
     }
 
     /// Replies to the readers whose read index is applied. Called by `apply` after `set_applied`.
-    pub fn answer_granted(&self, outbox: &mut Outbox) {
+    pub fn reply_to_granted_readers(&self, outbox: &mut Outbox) {
         let mut waiting = self.granted.lock();
         if waiting.is_empty() {
             return;
@@ -443,7 +443,7 @@ impl Progress {
 
 fn reply_to_readers(granted: GrantedReads, outbox: &mut Outbox) {
     for reader in granted.readers {
-        reader.answer(Ok(()), outbox);
+        reader.respond(Ok(()), outbox);
     }
 }
 

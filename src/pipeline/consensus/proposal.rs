@@ -51,7 +51,7 @@ pub struct Replies(Vec<(oneshot::Sender<Result<Outcome, ConsensusError>>, ReplyQ
 
 impl Replies {
     /// Queues each caller's outcome in `outbox`. Replies to callers that have stopped waiting have no effect.
-    pub fn answer(self, outcomes: Vec<CommandResult>, outbox: &mut Outbox) {
+    pub fn respond(self, outcomes: Vec<CommandResult>, outbox: &mut Outbox) {
         for ((reply, reply_queue), outcome) in self.0.into_iter().zip(outcomes) {
             outbox.push(&reply_queue, move || drop(reply.send(outcome.map_err(ConsensusError::Rejected))));
         }

@@ -30,7 +30,7 @@ pub struct ReadReply {
 }
 
 impl ReadReply {
-    pub fn answer(self, result: Result<(), ConsensusError>, outbox: &mut Outbox) {
+    pub fn respond(self, result: Result<(), ConsensusError>, outbox: &mut Outbox) {
         let Self { reply, reply_queue } = self;
         outbox.push(&reply_queue, move || drop(reply.send(result)));
     }

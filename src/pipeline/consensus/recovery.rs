@@ -66,7 +66,7 @@ pub fn restart_after(
             "its committed entry {} is not of term {}, unlike the one in the other member's snapshot",
             position.index, position.term
         );
-        return Err(Error::Damaged { place: "the raft log".to_owned(), detail });
+        return Err(Error::Damaged { location: "the raft log".to_owned(), detail });
     }
     before_reset();
     begin_after(wal, content, position)
@@ -271,7 +271,7 @@ fn changes_between(
 }
 
 fn change_of(entry: &WalEntry) -> Result<MemberChange, Error> {
-    let damaged = |detail: String| Error::Damaged { place: format!("log entry {}", entry.index), detail };
+    let damaged = |detail: String| Error::Damaged { location: format!("log entry {}", entry.index), detail };
     let batch = command::decode(entry.index, &entry.data).map_err(|error| damaged(error.to_string()))?;
     match batch.commands.into_iter().next().and_then(|command| command.kind) {
         Some(Kind::MemberChange(change)) => Ok(change),

@@ -125,13 +125,13 @@ impl Scrub {
         let (Some(wal_dir), Some(from)) = (&self.wal_dir, self.next_segment) else { return Ok(()) };
         let previous_damage = self.wal_damage.take();
         match scrub_segment(wal_dir, from) {
-            Err(Error::Damaged { place, detail }) if previous_damage.as_ref() != Some(&place) => {
+            Err(Error::Damaged { location, detail }) if previous_damage.as_ref() != Some(&location) => {
                 tracing::error!(
-                    place,
+                    place = location,
                     detail,
                     "the WAL is damaged; this member will stop unless that segment is purged soon"
                 );
-                self.wal_damage = Some(place);
+                self.wal_damage = Some(location);
             }
             Err(error @ Error::Io { .. }) => {
                 tracing::warn!(%error, "cannot verify the WAL");

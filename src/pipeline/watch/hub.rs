@@ -139,7 +139,7 @@ impl Hub {
     }
 
     /// Returns whether any watcher is behind, or any response is waiting for capacity in its stream's queue.
-    pub fn is_waiting_for_room(&self) -> bool {
+    pub fn is_waiting_for_capacity(&self) -> bool {
         !self.lagging_streams.is_empty() || !self.blocked_streams.is_empty()
     }
 
@@ -151,7 +151,7 @@ impl Hub {
     /// Returns whether no watcher is behind, no response is pending, and the last batch had events for only a few
     /// watchers. `apply` may then deliver the next batch on its own thread.
     pub fn is_idle(&self) -> bool {
-        !self.is_waiting_for_room() && self.last_batch_watchers <= FEW_WATCHERS
+        !self.is_waiting_for_capacity() && self.last_batch_watchers <= FEW_WATCHERS
     }
 
     /// Returns when the next periodic progress notifications are due, or `None` if no watcher has opted in.

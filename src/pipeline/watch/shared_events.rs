@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use super::Events;
 use super::collected::encoded_bytes;
-use crate::wire::WatchPiece;
+use crate::wire::WatchChunk;
 
 #[derive(Debug)]
 pub(crate) struct SharedEvents {
@@ -21,6 +21,6 @@ impl SharedEvents {
 
     /// Returns the events encoded as the protobuf `events` fields of a watch response.
     pub fn fields(&self) -> &[u8] {
-        self.fields.get_or_init(|| WatchPiece::event_fields(&self.events))
+        self.fields.get_or_init(|| WatchChunk::event_fields(&self.events))
     }
 }

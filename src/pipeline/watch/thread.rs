@@ -137,7 +137,7 @@ impl HubInput {
             let after = std::mem::replace(&mut self.last_revision, revision);
             hub.batch(&WatchBatch { after, revision, changes })?;
             hub.send_after(replies);
-            if hub.is_waiting_for_room() {
+            if hub.is_waiting_for_capacity() {
                 self.events.send_unbounded(HubEvent::Wake);
             }
             return Ok(());
@@ -220,7 +220,7 @@ impl HubThread {
             if self.events.wait_for_item(until, can_wait) == WaitResult::Closed {
                 return Ok(());
             }
-            self.turn(Instant::now())?;
+            self.run_iteration(Instant::now())?;
             if self.is_stopped {
                 return Ok(());
             }
@@ -233,7 +233,7 @@ impl HubThread {
         let hub = self.hub.lock();
         let wait = if hub.is_closing() || hub.can_catch_up() {
             Duration::ZERO
-        } else if hub.is_waiting_for_room() {
+        } else if hub.is_waiting_for_capacity() {
             RETRY_INTERVAL
         } else {
             IDLE_INTERVAL
@@ -247,7 +247,7 @@ impl HubThread {
     ///
     /// # Errors
     /// A disk error.
-    pub fn turn(&mut self, now: Instant) -> Result<(), mvcc::Error> {
+    pub fn run_iteration(&mut self, now: Instant) -> Result<(), mvcc::Error> {
         let mut hub = self.hub.lock();
         self.backlog.bytes.store(0, Ordering::Relaxed);
         self.events.take_now(&mut self.taken);

@@ -80,7 +80,7 @@ impl Watcher {
     pub fn shared_response(&self, revision: Revision, events: &Arc<SharedEvents>) -> QueuedResponse {
         let (id, fragments) = (self.id, self.options.fragments);
         let response = HubResponse::Events { id, revision, events: Events::new(), fragments };
-        QueuedResponse { answer: response, shared: Some(events.clone()), _permit: None }
+        QueuedResponse { hub_response: response, shared: Some(events.clone()), _permit: None }
     }
 }
 
@@ -221,7 +221,7 @@ impl StreamState {
         }
         let (mut events, mut unshared_events, mut bytes) = (0, 0, 0);
         for response in &responses {
-            if let HubResponse::Events { events: unshared, .. } = &response.answer {
+            if let HubResponse::Events { events: unshared, .. } = &response.hub_response {
                 events += response.shared.as_ref().map_or(unshared.len(), |shared| shared.events.len());
                 unshared_events += unshared.len();
                 bytes += response.bytes();
@@ -252,20 +252,20 @@ pub(super) struct Full;
 
 impl QueuedResponse {
     pub(super) fn new(response: HubResponse, permit: Option<OwnedSemaphorePermit>) -> Self {
-        Self { answer: response, shared: None, _permit: permit }
+        Self { hub_response: response, shared: None, _permit: permit }
     }
 
     /// Returns the response, with a copy of any events that it shares with other watchers.
     pub fn into_response(mut self) -> HubResponse {
-        if let (Some(shared), HubResponse::Events { events, .. }) = (&self.shared, &mut self.answer) {
+        if let (Some(shared), HubResponse::Events { events, .. }) = (&self.shared, &mut self.hub_response) {
             events.clone_from(&shared.events);
         }
-        self.answer
+        self.hub_response
     }
 
     /// Returns the encoded size of the response's events.
     pub(super) fn bytes(&self) -> usize {
-        match (&self.shared, &self.answer) {
+        match (&self.shared, &self.hub_response) {
             (Some(shared), _) => shared.bytes,
             (None, HubResponse::Events { events, .. }) => encoded_bytes(events),
             _ => 0,

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use super::{ApplyStage, capture, send_snapshot};
 use crate::base::inbox::{Receiver, WaitResult};
 use crate::pipeline::consensus::{Committed, CommittedEntry, DirectApply};
-use crate::server::turn::Error;
+use crate::server::apply_batch::Error;
 
 /// An apply batch takes in further queued entries only while it has fewer than this number.
 const MAX_ENTRIES_PER_BATCH: usize = 512;

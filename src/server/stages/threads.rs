@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 
 use crate::pipeline::{apply, consensus, persist};
 use crate::server::stop::StageExit;
-use crate::server::{CHECK_DISK, Error, turn};
+use crate::server::{CHECK_DISK, Error, apply_batch};
 use crate::state::command::UndecodableEntry;
 use crate::state::mvcc;
 
@@ -74,7 +74,7 @@ impl StageError for mvcc::Error {
     }
 }
 
-impl StageError for turn::Error {
+impl StageError for apply_batch::Error {
     fn into_corruption(self) -> Option<Error> {
         let Self::Apply(apply::Error::Store(fault)) = self else { return None };
         fault.into_corruption()

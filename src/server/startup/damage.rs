@@ -156,9 +156,7 @@ fn damage_of(config: &Config, error: &Error) -> Option<Damage> {
             format!("this member acknowledged entry {announced}, but its log ends with entry {last}")
         }
         // The store's thread also verifies the WAL, so a store error can report WAL damage.
-        Error::Store(fault @ storage::Error::Damaged { place: location, .. })
-            if is_in_wal(Path::new(location)) =>
-        {
+        Error::Store(fault @ storage::Error::Damaged { location, .. }) if is_in_wal(Path::new(location)) => {
             fault.to_string()
         }
         _ => {

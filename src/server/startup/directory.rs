@@ -122,7 +122,7 @@ impl Startup {
 ///
 /// # Errors
 /// `DataDir`.
-pub fn note_removal(config: &Config) -> Result<bool, Error> {
+pub fn record_removal(config: &Config) -> Result<bool, Error> {
     if config.member.auto.is_none() {
         return Ok(false);
     }

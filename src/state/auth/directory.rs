@@ -93,7 +93,7 @@ impl UserDirectory {
         let mut directory = Self::default();
         for (key, mut value) in rows {
             let damaged = |detail: String| Error::Damaged {
-                place: format!("the table of users and roles, row {key:02x?}"),
+                location: format!("the table of users and roles, row {key:02x?}"),
                 detail,
             };
             let decode_error = |error: prost::DecodeError| damaged(error.to_string());

@@ -154,7 +154,7 @@ impl CompactionHashes {
     pub fn from_row(row: Option<&Bytes>, compacted: Revision) -> Result<Self, storage::Error> {
         let damaged = |detail: &str| {
             let position = "the meta row compact-hashes".to_owned();
-            storage::Error::Damaged { place: position, detail: detail.to_owned() }
+            storage::Error::Damaged { location: position, detail: detail.to_owned() }
         };
         let (mut rest, mut entries) = (row.map(Bytes::as_ref).unwrap_or_default(), VecDeque::new());
         let mut last = Revision(0);

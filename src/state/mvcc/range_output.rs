@@ -180,7 +180,7 @@ impl Snapshot {
             return Ok(RangeOutput::Lazy(message, Box::new(LazyPairs::new(self, unread, pin)?)));
         }
         message.add_pairs(self.source().fields(&unread.locations)?.into_buffers());
-        Ok(RangeOutput::Complete(Reply::of_pieces(message)))
+        Ok(RangeOutput::Complete(Reply::of_chunks(message)))
     }
 }
 

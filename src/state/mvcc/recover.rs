@@ -97,7 +97,7 @@ impl Recovery {
         for (recorded, what) in [(compacted, "compacted"), (last, "changed")] {
             if recorded > revision {
                 let detail = format!("{what} at {recorded}, but the current revision is {revision}");
-                return Err(storage::Error::Damaged { place: "the meta table".to_owned(), detail }.into());
+                return Err(storage::Error::Damaged { location: "the meta table".to_owned(), detail }.into());
             }
         }
         let backend = Arc::new(Backend {
@@ -151,8 +151,8 @@ fn check_pair(stored: OutlinedChange<'_>, pair: PairView<'_>) -> Result<(), Erro
         return Ok(());
     }
     let detail = "its revisions or its version are wrong".to_owned();
-    let place = format!("the key-value pair at revision {main}.{}", stored.at.sub);
-    Err(storage::Error::Damaged { place, detail }.into())
+    let location = format!("the key-value pair at revision {main}.{}", stored.at.sub);
+    Err(storage::Error::Damaged { location, detail }.into())
 }
 
 fn read_meta(store: &dyn Store) -> Result<HashMap<Bytes, Bytes>, Error> {
@@ -170,14 +170,16 @@ fn revision_row(meta: &HashMap<Bytes, Bytes>, row: &'static [u8]) -> Result<Opti
     };
     let bytes: [u8; 8] = value.as_ref().try_into().map_err(|source: std::array::TryFromSliceError| {
         storage::Error::Damaged {
-            place: format!("meta row {}", String::from_utf8_lossy(row)),
+            location: format!("meta row {}", String::from_utf8_lossy(row)),
             detail: source.to_string(),
         }
     })?;
     let revision = i64::from_be_bytes(bytes);
     if !(0..MAX_REVISION).contains(&revision) {
-        let place = format!("meta row {}", String::from_utf8_lossy(row));
-        return Err(storage::Error::Damaged { place, detail: format!("{revision} is out of range") }.into());
+        let location = format!("meta row {}", String::from_utf8_lossy(row));
+        return Err(
+            storage::Error::Damaged { location, detail: format!("{revision} is out of range") }.into()
+        );
     }
     Ok(Some(Revision(revision)))
 }

@@ -194,7 +194,7 @@ impl Source<'_> {
 fn length_mismatch(at: FullRevision) -> Error {
     let position = format!("the key-value pair at revision {}.{}", at.main, at.sub);
     storage::Error::Damaged {
-        place: position,
+        location: position,
         detail: "its length differs from that in the index".to_owned(),
     }
     .into()

@@ -111,8 +111,8 @@ impl SnapshotSource {
 
     /// Returns an iterator over the encoded chunks of the snapshot. It reads the store, so it must run on a thread that
     /// may block.
-    pub fn pieces(self) -> Pieces {
-        Pieces { source: self, section: Section::Header, encoder: Encoder::default(), rows: 0, changes: 0 }
+    pub fn chunks(self) -> Chunks {
+        Chunks { source: self, section: Section::Header, encoder: Encoder::default(), rows: 0, changes: 0 }
     }
 
     fn header(&self) -> Header {
@@ -132,7 +132,7 @@ enum Section {
 }
 
 /// An iterator over the chunks of a snapshot. It ends after the last chunk or the first error.
-pub struct Pieces {
+pub struct Chunks {
     source: SnapshotSource,
     section: Section,
     encoder: Encoder,
@@ -141,7 +141,7 @@ pub struct Pieces {
     changes: u64,
 }
 
-impl Pieces {
+impl Chunks {
     /// Passes the next records to the encoder.
     fn read(&mut self) -> Result<(), Error> {
         self.section = match self.section {
@@ -185,7 +185,7 @@ impl Pieces {
     }
 }
 
-impl Iterator for Pieces {
+impl Iterator for Chunks {
     type Item = Result<Bytes, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {

@@ -20,10 +20,10 @@ use crate::storage::{StoredChange, Table};
 
 /// Maximum size of a snapshot chunk. With chunks of 128 KiB instead, a new member takes a third longer to receive a
 /// snapshot.
-pub const MAX_PIECE_BYTES: usize = 1 << 20;
+pub const MAX_CHUNK_BYTES: usize = 1 << 20;
 const CHUNK_HEADER_BYTES: usize = 16;
 /// A chunk is sent once it reaches this size. The margin below the maximum means that records rarely span two chunks.
-const TARGET_CHUNK_BYTES: usize = MAX_PIECE_BYTES * 3 / 4;
+const TARGET_CHUNK_BYTES: usize = MAX_CHUNK_BYTES * 3 / 4;
 /// Maximum size of a record's body. It is far above the request size limit.
 pub(super) const MAX_RECORD_BYTES: usize = 1 << 30;
 const RECORD_HEADER_BYTES: usize = 5;
@@ -132,7 +132,7 @@ impl Default for Encoder {
 
 impl Encoder {
     fn new_buffer() -> BytesMut {
-        let mut buffer = BytesMut::with_capacity(MAX_PIECE_BYTES);
+        let mut buffer = BytesMut::with_capacity(MAX_CHUNK_BYTES);
         buffer.put_bytes(0, CHUNK_HEADER_BYTES);
         buffer
     }
@@ -162,13 +162,13 @@ impl Encoder {
 
     /// Returns the next chunk, even if its payload is empty.
     pub fn take_chunk(&mut self) -> Bytes {
-        let mut chunk = if self.buffer.len() <= MAX_PIECE_BYTES {
+        let mut chunk = if self.buffer.len() <= MAX_CHUNK_BYTES {
             std::mem::replace(&mut self.buffer, Self::new_buffer())
         } else {
-            let chunk = BytesMut::from(&self.buffer[..MAX_PIECE_BYTES]);
+            let chunk = BytesMut::from(&self.buffer[..MAX_CHUNK_BYTES]);
             // Keep the last bytes of the copied part as space for the next chunk's header.
-            self.buffer.advance(MAX_PIECE_BYTES - CHUNK_HEADER_BYTES);
-            if self.buffer.len() <= MAX_PIECE_BYTES {
+            self.buffer.advance(MAX_CHUNK_BYTES - CHUNK_HEADER_BYTES);
+            if self.buffer.len() <= MAX_CHUNK_BYTES {
                 // Copy the remainder to a new buffer, because the tail of a long record would otherwise keep the whole
                 // record in memory.
                 let rest = std::mem::replace(&mut self.buffer, Self::new_buffer());
@@ -337,7 +337,7 @@ impl Decoder {
     /// `Damaged` if the chunk is corrupt or out of order.
     pub fn push(&mut self, chunk: &Bytes) -> Result<(), Error> {
         debug_assert!(self.rest.is_empty(), "the previous payload was decoded");
-        if chunk.len() < CHUNK_HEADER_BYTES || chunk.len() > MAX_PIECE_BYTES {
+        if chunk.len() < CHUNK_HEADER_BYTES || chunk.len() > MAX_CHUNK_BYTES {
             return damaged("a chunk has a wrong length");
         }
         let mut payload = chunk.clone();
@@ -442,7 +442,7 @@ mod tests {
 
         let (mut decoder, mut decoded) = (Decoder::default(), Vec::new());
         for chunk in &chunks {
-            assert!(chunk.len() <= MAX_PIECE_BYTES);
+            assert!(chunk.len() <= MAX_CHUNK_BYTES);
             let expected = checksum::of(&[&chunk[..12], &chunk[CHUNK_HEADER_BYTES..]]);
             assert_eq!(chunk[12..CHUNK_HEADER_BYTES], expected.to_le_bytes());
             decoder.push(chunk).expect("a valid chunk");
@@ -459,7 +459,7 @@ mod tests {
 
     #[test]
     fn records_survive_any_chunk_boundary() {
-        let full = MAX_PIECE_BYTES - CHUNK_HEADER_BYTES;
+        let full = MAX_CHUNK_BYTES - CHUNK_HEADER_BYTES;
         // The first record ends exactly at a chunk boundary. The following records start 0, 1, 3, 6... bytes before
         // one.
         let lengths = || (0..8).map(|less| full - 18 - less).chain([0, 1, 3 * full, 500, 0]);

@@ -211,7 +211,8 @@ impl Block {
     }
 
     fn from_bytes(first: FullRevision, data: Bytes) -> Result<Self, Error> {
-        let damaged = |detail: &str| Error::Damaged { place: block_name(first), detail: detail.to_owned() };
+        let damaged =
+            |detail: &str| Error::Damaged { location: block_name(first), detail: detail.to_owned() };
         let changes =
             Self::positions(&data).ok_or_else(|| damaged("its length does not match its changes"))?;
         let is_ascending = changes.windows(2).all(|pair| pair[0].at() < pair[1].at());

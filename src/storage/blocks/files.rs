@@ -431,7 +431,7 @@ impl BlockFiles {
 
     fn damaged(&self, block: Extent, detail: &str) -> Error {
         let digits = format!("{}, the block at {}", self.path(block.file).display(), block.start);
-        Error::Damaged { place: digits, detail: detail.to_owned() }
+        Error::Damaged { location: digits, detail: detail.to_owned() }
     }
 }
 

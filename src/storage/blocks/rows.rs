@@ -59,12 +59,12 @@ pub(super) fn decode_location(row: &[u8]) -> Result<BlockLocation, Error> {
     if !is_in_file {
         return Ok(BlockLocation::Row);
     }
-    let place = "the location of a block".to_owned();
-    let mut value = checksum::check(row, || place.clone())?;
+    let location = "the location of a block".to_owned();
+    let mut value = checksum::check(row, || location.clone())?;
     value.advance(4);
     let has_summary = value.len() == 2 * EXTENT_BYTES;
     if !has_summary && value.len() != EXTENT_BYTES {
-        return Err(damaged(place, "it has a wrong length"));
+        return Err(damaged(location, "it has a wrong length"));
     }
     let mut extent =
         || Extent { file: value.get_u32_le(), start: value.get_u32_le(), length: value.get_u32_le() };
@@ -83,6 +83,6 @@ pub(super) fn first_revision(mut key: &[u8]) -> Result<FullRevision, Error> {
     Ok(FullRevision { main: Revision(key.get_i64()), sub: key.get_u32() })
 }
 
-fn damaged(place: String, detail: &str) -> Error {
-    Error::Damaged { place, detail: detail.to_owned() }
+fn damaged(location: String, detail: &str) -> Error {
+    Error::Damaged { location, detail: detail.to_owned() }
 }

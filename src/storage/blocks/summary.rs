@@ -56,8 +56,8 @@ pub(super) fn decode(first: FullRevision, block: Extent, summary: Vec<u8>) -> Re
     let matches_block = summary.len() > EXTENT_BYTES
         && [block.file, block.start, block.length].into_iter().all(|number| summary.get_u32_le() == number);
     if !matches_block {
-        let place = format!("the outline of revision {}.{}", first.main, first.sub);
-        return Err(Error::Damaged { place, detail: "it belongs to another block".to_owned() });
+        let location = format!("the outline of revision {}.{}", first.main, first.sub);
+        return Err(Error::Damaged { location, detail: "it belongs to another block".to_owned() });
     }
     Block::decode_owned(first, summary)
 }

@@ -223,7 +223,7 @@ fn missing(name: &str) -> Error {
 }
 
 impl Disk for MemoryDisk {
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         "memory".to_owned()
     }
 

@@ -33,7 +33,7 @@ impl AppliedRow {
     pub fn decode(row: &[u8]) -> Result<Self, Error> {
         const DESCRIPTION: &str = "the row of the applied entry";
         let damaged =
-            |detail: &str| Error::Damaged { place: DESCRIPTION.to_owned(), detail: detail.to_owned() };
+            |detail: &str| Error::Damaged { location: DESCRIPTION.to_owned(), detail: detail.to_owned() };
         let mut value = checksum::check(row, || DESCRIPTION.to_owned())?;
         if value.len() != 24 {
             return Err(damaged("it has a wrong length"));

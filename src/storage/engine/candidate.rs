@@ -85,7 +85,7 @@ impl Drop for Candidate {
 /// longer exists when the operator reads the message.
 pub(super) fn attribute_to_original(original: &Path, error: Error) -> Error {
     match error {
-        Error::Damaged { detail, .. } => Error::Damaged { place: original.display().to_string(), detail },
+        Error::Damaged { detail, .. } => Error::Damaged { location: original.display().to_string(), detail },
         other => other,
     }
 }

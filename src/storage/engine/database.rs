@@ -182,9 +182,9 @@ impl Drop for Database {
 pub(super) fn check_present(path: &Path) -> Result<(), Error> {
     let exists = fs::metadata(path.join("db")).is_ok_and(|found| found.len() > 0);
     if !exists {
-        let place = path.display().to_string();
+        let location = path.display().to_string();
         let detail = "it is missing: the store was removed or is incomplete".to_owned();
-        return Err(Error::Damaged { place, detail });
+        return Err(Error::Damaged { location, detail });
     }
     Ok(())
 }
@@ -462,10 +462,11 @@ pub(super) fn sled_error(path: &Path, error: sled::Error) -> Error {
         sled::Error::Io(source) if source.to_string().contains("could not acquire lock") => {
             Error::Locked { path: path.display().to_string() }
         }
-        sled::Error::Io(source) if source.kind() == std::io::ErrorKind::UnexpectedEof => {
-            Error::Damaged { place: path.display().to_string(), detail: "its file is too short".to_owned() }
-        }
+        sled::Error::Io(source) if source.kind() == std::io::ErrorKind::UnexpectedEof => Error::Damaged {
+            location: path.display().to_string(),
+            detail: "its file is too short".to_owned(),
+        },
         sled::Error::Io(source) => io_error(path, source),
-        error => Error::Damaged { place: path.display().to_string(), detail: error.to_string() },
+        error => Error::Damaged { location: path.display().to_string(), detail: error.to_string() },
     }
 }

@@ -48,8 +48,8 @@ pub(super) fn read_manifest(directory: &Path) -> Result<Option<u64>, Error> {
     match parse_manifest(&text) {
         Some(number) => Ok(Some(number)),
         None => {
-            let place = path.display().to_string();
-            Err(Error::Damaged { place, detail: "it does not name a database of this version".to_owned() })
+            let location = path.display().to_string();
+            Err(Error::Damaged { location, detail: "it does not name a database of this version".to_owned() })
         }
     }
 }
@@ -77,8 +77,8 @@ pub(super) fn reject_foreign_files(directory: &Path) -> Result<(), Error> {
     if entries.all(|entry| entry.is_ok_and(|entry| is_known(&entry.file_name().to_string_lossy()))) {
         return Ok(());
     }
-    let place = directory.display().to_string();
-    Err(Error::Damaged { place, detail: format!("it holds files, but no {CURRENT}") })
+    let location = directory.display().to_string();
+    Err(Error::Damaged { location, detail: format!("it holds files, but no {CURRENT}") })
 }
 
 /// Makes database `number` the live one, by atomically replacing `CURRENT`.

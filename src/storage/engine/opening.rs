@@ -157,7 +157,7 @@ impl Engine {
         self.mark_live();
         if self.get(AppliedRow::KEY).map_err(|error| attribute_to_original(original, error))?.is_none() {
             let detail = "the row of the applied entry is missing".to_owned();
-            return Err(Error::Damaged { place: original.display().to_string(), detail });
+            return Err(Error::Damaged { location: original.display().to_string(), detail });
         }
         Ok(self)
     }

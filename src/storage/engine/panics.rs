@@ -47,6 +47,6 @@ pub(super) fn catch_panic<T>(path: &Path, call: impl FnOnce() -> T) -> Result<T,
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
         let detail = format!("the storage engine panicked: {}", text.as_deref().unwrap_or("no reason given"));
-        Error::Damaged { place: path.display().to_string(), detail }
+        Error::Damaged { location: path.display().to_string(), detail }
     })
 }

@@ -44,7 +44,7 @@ impl RowChecksum {
         let is_enforced = path.join(CHECKSUM_MARKER).try_exists().map_err(|source| io_error(path, source))?;
         if is_enforced && stored != Some(sum.encode()) {
             let detail = "its rows do not match its applied entry".to_owned();
-            return Err(Error::Damaged { place: path.display().to_string(), detail });
+            return Err(Error::Damaged { location: path.display().to_string(), detail });
         }
         Ok(sum)
     }

@@ -120,7 +120,7 @@ impl SalvagedRows {
         let location = || copy.display().to_string();
         let Some(applied) = self.rows.get(AppliedRow::KEY) else {
             return read.and(Err(Error::Damaged {
-                place: location(),
+                location: location(),
                 detail: "it has no applied entry".to_owned(),
             }));
         };

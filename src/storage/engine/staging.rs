@@ -115,5 +115,5 @@ fn remove(path: &Path) -> Result<(), Error> {
 }
 
 fn damaged(directory: &Path, detail: String) -> Error {
-    Error::Damaged { place: directory.display().to_string(), detail }
+    Error::Damaged { location: directory.display().to_string(), detail }
 }

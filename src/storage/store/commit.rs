@@ -174,9 +174,9 @@ impl DiskStore {
             None => return Ok(()),
         };
         let unexpected = |found| {
-            let place = self.directory.display().to_string();
+            let location = self.directory.display().to_string();
             let detail = format!("after it was reopened, it has an unexpected applied entry: {found:?}");
-            Err(Error::Damaged { place, detail })
+            Err(Error::Damaged { location, detail })
         };
         // The reopened database contains either all or none of the last batch. Its applied entry shows which.
         match (self.engine.applied()?, &writer.unflushed) {

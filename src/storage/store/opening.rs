@@ -82,7 +82,7 @@ impl DiskStore {
                 "the WAL begins after a received snapshot of entry {begin}, but the store ends with entry \
                  {live_applied}, and {found}"
             );
-            Error::Damaged { place: directory.display().to_string(), detail }
+            Error::Damaged { location: directory.display().to_string(), detail }
         };
         let Some(engine) = Engine::open_staged(directory, options.engine_cache_bytes)? else {
             return Err(missing("the snapshot is missing"));

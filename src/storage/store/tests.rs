@@ -151,7 +151,7 @@ fn random_operations_match_the_memory_store() {
                 3 => while sled.defragment(1 << 20).expect("defragmented") {},
                 4 => assert!(sled.defragment(1 << 20).is_ok()),
                 5 | 6 => {
-                    sled.note_verified(None);
+                    sled.record_verified(None);
                     while sled.clean().expect("cleaned") {}
                 }
                 _ => {}

@@ -102,9 +102,9 @@ impl SegmentRead {
         if is_intact && found.iter().map(|entry| entry.index).eq(self.indexes.clone()) {
             return Ok(found);
         }
-        let position = format!("{}/{} at byte {}", self.disk.place(), self.name, position.offset);
+        let position = format!("{}/{} at byte {}", self.disk.location(), self.name, position.offset);
         let detail = format!("it lacks entries of {} to {}", self.indexes.start(), self.indexes.end());
-        Err(Error::Damaged { place: position, detail })
+        Err(Error::Damaged { location: position, detail })
     }
 }
 

@@ -127,7 +127,7 @@ pub(super) fn recover(disk: &dyn Disk, owner: Owner) -> Result<RecoveredLog, Err
     for (index, id) in ids.iter().enumerate() {
         if index > 0 && ids[index - 1] + 1 != *id {
             let detail = format!("the segment before {} is missing", segment_name(*id));
-            return Err(Error::Damaged { place: disk.place(), detail });
+            return Err(Error::Damaged { location: disk.location(), detail });
         }
         recovered.read_segment(disk, *id, index + 1 == ids.len())?;
     }
@@ -140,8 +140,8 @@ impl RecoveredLog {
         let bytes = Bytes::from(disk.read(&name)?);
         let mut segment = Segment::new(id, 0, bytes.len());
         let damaged = |offset: usize, detail: &str| {
-            let position = format!("{}/{name} at byte {offset}", disk.place());
-            Err(Error::Damaged { place: position, detail: detail.to_owned() })
+            let position = format!("{}/{name} at byte {offset}", disk.location());
+            Err(Error::Damaged { location: position, detail: detail.to_owned() })
         };
         let (mut offset, mut flushed) = (0, 0);
         loop {
@@ -149,7 +149,7 @@ impl RecoveredLog {
             flushed = record::flushed_offset(&bytes, position).unwrap_or(flushed);
             match record::decode(&bytes, position) {
                 DecodedRecord::Head { owner, .. } if owner != self.owner => {
-                    let path = format!("{}/{name}", disk.place());
+                    let path = format!("{}/{name}", disk.location());
                     return Err(Error::ForeignLog { path, found: owner, expected: self.owner });
                 }
                 DecodedRecord::Head { hard_state, salt, next, .. } => {

@@ -39,7 +39,7 @@ fn verify(path: &Path, id: u64, is_last: bool) -> Result<(), Error> {
         // A read may miss a record that is being written, yet see a later one. Report corruption only if a second read
         // fails at the same offset.
         Some(offset) if find()? == Some(offset) => Err(Error::Damaged {
-            place: format!("{} at byte {offset}", path.display()),
+            location: format!("{} at byte {offset}", path.display()),
             detail: "a record changed after fsync".to_owned(),
         }),
         _ => Ok(()),

@@ -229,8 +229,8 @@ fn a_flipped_bit_is_reported_or_harmless() {
                         "{name} {byte}"
                     );
                 }
-                Err(Error::Damaged { place, .. }) => {
-                    assert!(place.contains(name) || place.contains("memory"), "{place}");
+                Err(Error::Damaged { location, .. }) => {
+                    assert!(location.contains(name) || location.contains("memory"), "{location}");
                     reported += 1;
                 }
                 Err(error) => panic!("{error}"),
@@ -266,8 +266,8 @@ fn a_truncated_record_is_reported() {
                 assert_eq!(content.entries.len(), 6, "cut to {length} bytes");
                 read += 1;
             }
-            Err(Error::Damaged { place, .. }) => {
-                assert!(place.contains(NAME), "{place}");
+            Err(Error::Damaged { location, .. }) => {
+                assert!(location.contains(NAME), "{location}");
                 reported += 1;
             }
             Err(error) => panic!("cut to {length} bytes: {error}"),

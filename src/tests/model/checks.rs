@@ -57,7 +57,7 @@ fn decoded<M: Message + Default>(output: RangeOutput) -> M {
     let framed = match output {
         RangeOutput::Complete(Reply::Whole(message)) => vec![message],
         RangeOutput::Complete(Reply::Streamed(mut message)) => {
-            std::iter::from_fn(|| message.next_piece()).collect()
+            std::iter::from_fn(|| message.next_chunk()).collect()
         }
         RangeOutput::Lazy(..) => panic!("a small store is read at once"),
     };

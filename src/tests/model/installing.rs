@@ -68,7 +68,7 @@ fn member(store: Arc<dyn Store>, entries: u64, length: usize) -> Member {
 fn snapshot_chunks(entries: u64, length: usize) -> Vec<Bytes> {
     let Member { applier, .. } = member(Arc::new(MemoryStore::new()), entries, length);
     let capture = applier.capture(Instant::now() + Duration::from_hours(1));
-    capture.pieces().map(|chunk| chunk.expect("the piece is read")).collect()
+    capture.chunks().map(|chunk| chunk.expect("the piece is read")).collect()
 }
 
 /// Opens a disk store, retrying while it is locked. The engine releases its lock some time after its last handle is
@@ -213,7 +213,7 @@ fn a_snapshot_without_disk_space_is_refused_early() {
     let keyspace = Keyspace::recover(store).expect("the key space is recovered").keyspace;
     let pinned = keyspace.pinned_snapshot(Instant::now() + Duration::from_secs(60));
     let huge = SnapshotSource::new(position(3), pinned, Membership::default(), Vec::new(), 1 << 50);
-    let header = huge.pieces().next().expect("a snapshot has a header").expect("the header is read");
+    let header = huge.chunks().next().expect("a snapshot has a header").expect("the header is read");
     let temp_dir = tempfile::tempdir().expect("a temporary directory is created");
     drop(open_store(temp_dir.path(), None).expect("the store opens"));
     let refused = importer(temp_dir.path()).begin().expect("the importer is free").write(&header);

@@ -9,7 +9,7 @@ use rand::RngExt;
 
 use crate::state::command::Kind;
 use crate::state::members::Membership;
-use crate::state::snapshot::{Error, Importer, IncomingSnapshot, MAX_PIECE_BYTES, Pieces, ReceivedSnapshot};
+use crate::state::snapshot::{Chunks, Error, Importer, IncomingSnapshot, MAX_CHUNK_BYTES, ReceivedSnapshot};
 use crate::storage::{MemoryStore, Store, TableWrite};
 use crate::tests::model::checks::HeldSnapshot;
 use crate::tests::model::naive::{NaiveModel, Pin};
@@ -31,7 +31,7 @@ struct SmallTables {
 pub struct Transfer {
     /// The number of entries that the snapshot includes.
     pub entries: usize,
-    chunks: Pieces,
+    chunks: Chunks,
     small_tables: SmallTables,
     follower: TestMember,
     follower_entries: usize,
@@ -59,7 +59,7 @@ impl Transfer {
         let small_tables = SmallTables { leases, alarms, members };
         Some(Self {
             entries,
-            chunks: capture.pieces(),
+            chunks: capture.chunks(),
             small_tables,
             follower,
             follower_entries,
@@ -82,7 +82,7 @@ impl Transfer {
                 return true;
             };
             let chunk = chunk.expect("the piece is read");
-            assert!(chunk.len() <= MAX_PIECE_BYTES);
+            assert!(chunk.len() <= MAX_CHUNK_BYTES);
             self.incoming.write(&chunk).expect("the piece is valid");
         }
         false
@@ -183,7 +183,7 @@ fn put_superseded_value(member: &mut TestMember) {
 
 fn chunks(member: &mut TestMember) -> Vec<Bytes> {
     let capture = member.capture(Instant::now() + Duration::from_hours(1));
-    capture.pieces().map(|chunk| chunk.expect("the piece is read")).collect()
+    capture.chunks().map(|chunk| chunk.expect("the piece is read")).collect()
 }
 
 fn importer() -> (Importer, Arc<MemoryStore>) {
@@ -300,13 +300,13 @@ fn a_compaction_waits_while_a_snapshot_is_sent() {
         member.publish_compaction(revision);
         // Read the expected snapshot only after the compaction is published, because the new compaction may displace
         // the oldest of the ten compaction hashes that a snapshot carries.
-        let expected: Vec<_> = early.pieces().map(|chunk| chunk.expect("the piece is read")).collect();
+        let expected: Vec<_> = early.chunks().map(|chunk| chunk.expect("the piece is read")).collect();
         member.persist(usize::MAX);
         for _ in 0..50 {
             member.compact(10);
         }
         assert_eq!(member.stored_revisions(), before, "the compaction did not wait for the snapshot");
-        let found: Vec<_> = capture.pieces().map(|chunk| chunk.expect("the piece is read")).collect();
+        let found: Vec<_> = capture.chunks().map(|chunk| chunk.expect("the piece is read")).collect();
         assert!(found == expected);
         member.settle();
         assert!(
@@ -321,7 +321,7 @@ fn a_compaction_waits_while_a_snapshot_is_sent() {
 #[test]
 fn an_expired_snapshot_is_complete_without_a_newer_compaction() {
     let (mut member, _) = member_with_history(2);
-    let late = member.capture(Instant::now()).pieces();
+    let late = member.capture(Instant::now()).chunks();
     put_superseded_value(&mut member);
     assert!(late.collect::<Result<Vec<_>, _>>().is_ok());
 }
@@ -331,7 +331,7 @@ fn an_expired_snapshot_does_not_block_compactions() {
     let (mut member, _) = member_with_history(2);
     put_superseded_value(&mut member);
     let before = member.stored_revisions().len();
-    let mut late = member.capture(Instant::now()).pieces();
+    let mut late = member.capture(Instant::now()).chunks();
     let revision = member.reader().revision().0;
     member.publish_compaction(revision);
     member.settle();

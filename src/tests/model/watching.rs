@@ -175,7 +175,7 @@ impl Run {
         }
         let (importer, store) = self.member.importer();
         let mut incoming = importer.begin().expect("the importer is free");
-        for chunk in ahead.capture(Instant::now() + Duration::from_hours(1)).pieces() {
+        for chunk in ahead.capture(Instant::now() + Duration::from_hours(1)).chunks() {
             incoming.write(&chunk.expect("the piece is read")).expect("the piece is valid");
         }
         let received = incoming.finish().expect("the snapshot is complete");
@@ -187,7 +187,7 @@ impl Run {
     }
 
     fn run_hub(&mut self) {
-        self.hub.turn(self.now).expect("the hub runs");
+        self.hub.run_iteration(self.now).expect("the hub runs");
     }
 
     fn open_client(&mut self) {

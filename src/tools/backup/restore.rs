@@ -166,8 +166,8 @@ impl RestoreCommand {
             &format!("Found:  {description}, timeline {timeline}, keys: {keys}{end}"),
             json!({ "timeline": timeline, "revision": revision, "time": time, "keys": keys }),
         );
-        self.note_gap_before(&replay.full_backup, &backup.timelines);
-        self.note_guessed_leases(&replay);
+        self.report_gap_before(&replay.full_backup, &backup.timelines);
+        self.report_guessed_leases(&replay);
         if has_selection {
             return self
                 .restore_keys(KeySource::Backup { backup: &backup, replay: &replay }, &encryption_keys);
@@ -276,7 +276,7 @@ impl RestoreCommand {
 
     /// Reports the last gap before `full_backup` if `decklog backup follow` writes its timeline. Unlike a member, that
     /// command cannot prove that the data after a gap descends from the data before it.
-    fn note_gap_before(&self, full_backup: &FullBackup, timelines: &[Timeline]) {
+    fn report_gap_before(&self, full_backup: &FullBackup, timelines: &[Timeline]) {
         if let Some(timeline) = timelines.iter().find(|timeline| timeline.number == full_backup.timeline)
             && let Some(before) = timeline.spans.iter().rfind(|span| span.last_segment < full_backup.number)
             && timeline.head.as_ref().is_some_and(Segment::is_by_follower)
@@ -288,7 +288,7 @@ impl RestoreCommand {
         }
     }
 
-    fn note_guessed_leases(&self, replay: &Replay) {
+    fn report_guessed_leases(&self, replay: &Replay) {
         for id in replay.guessed_leases() {
             let id = format!("{:016x}", id.0);
             let text = format!(

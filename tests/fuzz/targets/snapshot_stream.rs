@@ -5,12 +5,12 @@ use decklog::internal::storage::checksum_of;
 
 use super::{SEPARATOR, commands, parts, pass_on, receive, state_after};
 
-const PIECE_HEADER_BYTES: usize = 16;
+const CHUNK_HEADER_BYTES: usize = 16;
 const TRAILER_BYTES: usize = 33;
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let piece = state_after(commands()).pieces().next().expect("there is a piece").expect("it is read");
-    let records = &piece[PIECE_HEADER_BYTES..];
+    let chunk = state_after(commands()).chunks().next().expect("there is a piece").expect("it is read");
+    let records = &chunk[CHUNK_HEADER_BYTES..];
     vec![records.to_vec(), records.chunks(100).collect::<Vec<_>>().join(SEPARATOR)]
 }
 
@@ -23,11 +23,11 @@ pub fn run(input: &[u8]) -> bool {
         trailer[TRAILER_BYTES - sum.len()..].copy_from_slice(&sum);
     }
     let mut records = Bytes::from(records);
-    let pieces = (0..).zip(parts).map(|(number, part)| piece(number, &records.split_to(part.len())));
-    receive(pieces).map(pass_on).is_ok()
+    let chunks = (0..).zip(parts).map(|(number, part)| chunk(number, &records.split_to(part.len())));
+    receive(chunks).map(pass_on).is_ok()
 }
 
-fn piece(number: u64, payload: &[u8]) -> Bytes {
+fn chunk(number: u64, payload: &[u8]) -> Bytes {
     let (number, length) = (number.to_le_bytes(), (payload.len() as u32).to_le_bytes());
     let sum = checksum_of(&[&number, &length, payload]).to_le_bytes();
     [&number[..], &length, &sum, payload].concat().into()

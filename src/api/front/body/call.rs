@@ -38,7 +38,7 @@ impl Call {
     }
 
     /// Records that the response has started. If the client disconnects from now on, the call counts as cancelled.
-    pub fn is_answered(&mut self) {
+    pub fn response_started(&mut self) {
         self.code = Code::Cancelled;
     }
 

@@ -166,7 +166,7 @@ pub struct Compressed {
 impl Compressed {
     /// Wraps a response so that its messages are compressed. A response with a status in its headers has no messages,
     /// and is returned unchanged.
-    pub fn answer(response: Response<ResponseBody>) -> Response<ResponseBody> {
+    pub fn wrap(response: Response<ResponseBody>) -> Response<ResponseBody> {
         if response.headers().contains_key(Status::GRPC_STATUS) {
             return response;
         }

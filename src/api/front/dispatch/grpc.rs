@@ -95,7 +95,7 @@ impl OpenCall {
             }
             Err(status) => return fail(call, status.into(), self.is_old_client),
         };
-        if self.is_compressed { Compressed::answer(response) } else { response }
+        if self.is_compressed { Compressed::wrap(response) } else { response }
     }
 }
 

@@ -58,7 +58,7 @@ fn create_requests() -> Streaming<pb::WatchRequest> {
 async fn settle(hub: &mut HubThread) {
     for _ in 0..REQUESTS {
         tokio::task::yield_now().await;
-        hub.turn(Instant::now()).expect("the store works");
+        hub.run_iteration(Instant::now()).expect("the store works");
     }
 }
 
@@ -97,7 +97,7 @@ async fn a_stream_ends_with_an_error_when_the_hub_stops() {
     let mut responses = service.open(Extensions::new(), requests).await.expect("the hub runs");
     settle(&mut hub).await;
     drop((hub, changes));
-    let end = std::future::poll_fn(|context| responses.poll_piece(context)).now_or_never();
+    let end = std::future::poll_fn(|context| responses.poll_next_chunk(context)).now_or_never();
     assert!(matches!(&end, Some(Some(Err(status))) if status.code() == tonic::Code::Unavailable), "{end:?}");
 }
 

@@ -39,7 +39,7 @@ impl Loop {
     }
 
     pub(super) fn pass_to_apply(&mut self) {
-        while self.committed.has_room()
+        while self.committed.has_capacity()
             && let Some(batch) = self.backlog.pop_front()
         {
             // The send fails only if `apply` has exited. It has then logged the reason, and the process is shutting

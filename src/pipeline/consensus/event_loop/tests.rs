@@ -377,7 +377,7 @@ async fn a_single_voter_serves_each_reader_at_once() {
         consensus.step_until_idle().expect("stepped");
     }
     consensus.progress.set_applied(consensus.progress.status().committed);
-    consensus.progress.answer_granted(&mut Outbox::default());
+    consensus.progress.reply_to_granted_readers(&mut Outbox::default());
     for reader in readers {
         assert_eq!(reader.await.expect("no panic"), Ok(()));
     }

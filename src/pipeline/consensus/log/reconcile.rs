@@ -8,7 +8,7 @@ use crate::storage::wal::WalContent;
 /// Checks that the WAL is consistent with a store that has applied `applied`. The store may be behind the WAL but not
 /// ahead of it, and no entry may be missing between the two.
 pub(crate) fn check_wal_matches_store(content: &WalContent, applied: LogPosition) -> Result<(), Error> {
-    let damaged = |detail: String| Err(Error::Damaged { place: "the raft log".to_owned(), detail });
+    let damaged = |detail: String| Err(Error::Damaged { location: "the raft log".to_owned(), detail });
     let LogPosition { index: LogIndex(applied), term: Term(applied_term) } = applied;
     if applied > 0 && content.hard_state.term == 0 {
         return damaged(format!("it is empty, but the store holds the state after entry {applied}"));

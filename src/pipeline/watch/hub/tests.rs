@@ -126,7 +126,7 @@ fn a_compacted_watcher_keeps_its_id() {
     hub.send();
     let mut kinds = Vec::new();
     while let Ok(queued) = responses.try_recv() {
-        kinds.extend(queued.responses.iter().filter_map(|queued| match &queued.answer {
+        kinds.extend(queued.responses.iter().filter_map(|queued| match &queued.hub_response {
             HubResponse::Created { id: 5, .. } => Some("created"),
             HubResponse::Compacted { id: 5, .. } => Some("compacted"),
             HubResponse::Refused { reason: WatchRefusal::DuplicateId, .. } => Some("taken"),
@@ -222,7 +222,7 @@ fn progress_is_never_below_the_creation_revision() {
     }
     hub.send();
     let queued_responses = std::iter::from_fn(|| responses.try_recv().ok()).flat_map(|sent| sent.responses);
-    let received = queued_responses.filter_map(|queued| match queued.answer {
+    let received = queued_responses.filter_map(|queued| match queued.hub_response {
         HubResponse::Created { id: 5, revision } => Some(("created", revision.0)),
         HubResponse::Progress { id: 5, revision } => Some(("periodic", revision.0)),
         HubResponse::Progress { revision, .. } => Some(("requested", revision.0)),

@@ -104,7 +104,7 @@ impl StoreDigester {
         let next =
             storage::scan_chunk(&*self.backend.store, range, &mut |change| verified.add(change, list))?;
         self.unverified.start = next.unwrap_or(self.unverified.end);
-        self.backend.store.note_verified(next);
+        self.backend.store.record_verified(next);
         Ok(next.is_some())
     }
 }

@@ -15,9 +15,9 @@ fn with_rows(change: impl FnOnce(&DiskStore)) -> Result<Contents, Error> {
     store.flush().expect("flushed");
     drop(store);
     let found = read_all(directory.path());
-    if let Err(Error::Damaged { place, .. }) = &found {
+    if let Err(Error::Damaged { location, .. }) = &found {
         let store = directory.path().display().to_string();
-        assert!(place.starts_with(&store), "{place} does not name the store");
+        assert!(location.starts_with(&store), "{location} does not name the store");
     }
     found
 }

@@ -133,8 +133,8 @@ impl Disk for WalDisk {
         self.memory.begin_create(name, bytes)
     }
 
-    fn place(&self) -> String {
-        self.memory.place()
+    fn location(&self) -> String {
+        self.memory.location()
     }
 
     fn list(&self) -> Result<Vec<String>, Error> {

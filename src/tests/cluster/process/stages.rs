@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::Process;
 use crate::base::ids::{LogPosition, MemberId};
 use crate::pipeline::consensus::{Committed, CommittedEntry, LeaderSnapshot, Message};
-use crate::server::turn::ApplyTurn;
+use crate::server::apply_batch::ApplyBatch;
 use crate::state::command::{CommandResult, decode};
 use crate::state::members::Membership;
 use crate::tests::support::METRICS;
@@ -61,8 +61,8 @@ impl Process {
         applied
     }
 
-    fn next_batch(&mut self) -> ApplyTurn<'_> {
-        ApplyTurn {
+    fn next_batch(&mut self) -> ApplyBatch<'_> {
+        ApplyBatch {
             applier: &mut self.applier,
             mailbox: &self.mailbox,
             hub: &mut self.input,
@@ -99,7 +99,7 @@ impl Process {
                 self.handle.snapshot_sent(MemberId(message.to), false);
                 continue;
             };
-            let chunks = capture.pieces().map(|chunk| chunk.expect("no fault is injected here")).collect();
+            let chunks = capture.chunks().map(|chunk| chunk.expect("no fault is injected here")).collect();
             snapshots.push(SnapshotInTransit { message, chunks });
         }
         snapshots
@@ -157,6 +157,6 @@ impl Process {
 
     /// Runs one iteration of the watch hub, which sends events to watchers.
     pub fn run_hub(&mut self, now: Instant) {
-        self.hub.turn(now).expect("no fault is injected here");
+        self.hub.run_iteration(now).expect("no fault is injected here");
     }
 }

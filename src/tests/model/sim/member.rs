@@ -16,8 +16,8 @@ use crate::pipeline::consensus::{
 };
 use crate::pipeline::persist::{self, Mailbox, Persist, PersistParts};
 use crate::pipeline::watch::{HubHandle, HubInput, HubLimits, HubOptions, HubThread, connect};
+use crate::server::apply_batch::ApplyBatch;
 use crate::server::persist_metrics;
-use crate::server::turn::ApplyTurn;
 use crate::state::alarm::Alarms;
 use crate::state::command::{Command, Kind, Outcome};
 use crate::state::lease::Leases;
@@ -133,7 +133,7 @@ impl Member {
             let step = self.node.step(&mut NoNetwork).map_err(|_stopped| Stopped)?;
             for entry in step.committed {
                 let mailbox = Mailbox::default();
-                let apply_batch = ApplyTurn {
+                let apply_batch = ApplyBatch {
                     applier: &mut self.applier,
                     mailbox: &mailbox,
                     hub: &mut self.input,
@@ -229,7 +229,7 @@ impl Member {
 
     /// Runs one iteration of the watch hub, which sends events to watchers.
     pub fn run_hub(&mut self, now: Instant) {
-        self.hub.turn(now).expect("no fault is injected into reads");
+        self.hub.run_iteration(now).expect("no fault is injected into reads");
     }
 
     /// Shuts down cleanly: writes the pending batches and closes the WAL.

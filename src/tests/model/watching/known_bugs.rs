@@ -59,7 +59,7 @@ impl TestHub {
 
     fn run_hub(&mut self) {
         for _ in 0..20 {
-            self.hub.turn(Instant::now()).expect("the hub runs");
+            self.hub.run_iteration(Instant::now()).expect("the hub runs");
         }
     }
 }
@@ -169,7 +169,7 @@ fn a_watch_from_a_future_revision_waits() {
     test.apply([put("a"), put("b")]);
     poll_now(stream.requests.progress()).expect("the hub's queue has space").expect("the hub runs");
     test.run_hub();
-    test.hub.turn(Instant::now() + Duration::from_hours(1)).expect("the hub runs");
+    test.hub.run_iteration(Instant::now() + Duration::from_hours(1)).expect("the hub runs");
     assert_eq!(stream.read(), ["c0"]);
     test.apply([put("c")]);
     test.run_hub();
@@ -225,7 +225,7 @@ fn every_watcher_of_a_stream_receives_progress() {
         test.run_hub();
         created += stream.read().len();
     }
-    test.hub.turn(Instant::now() + Duration::from_hours(1)).expect("the hub runs");
+    test.hub.run_iteration(Instant::now() + Duration::from_hours(1)).expect("the hub runs");
     let mut received = 0;
     while let Poll::Ready(Some(queued)) = stream.responses.poll_next(&mut Context::from_waker(Waker::noop()))
     {

@@ -189,7 +189,7 @@ impl Connection {
         let attempt = async { login::log_in(&self.channel, "", "").await.map_err(SourceError::from) };
         match within(self.timeout, attempt).await {
             Err(SourceError::Denied(_)) => Ok(true),
-            answer => answer.map(|token| token.is_some()),
+            result => result.map(|token| token.is_some()),
         }
     }
 

@@ -189,10 +189,10 @@ impl Feed {
         loop {
             drop(state.wait_for(|state| !state.lookups.is_empty()).await);
             let ids: Vec<_> = state.borrow().lookups.iter().take(CONCURRENT_LOOKUPS).copied().collect();
-            let answers = join_all(ids.iter().map(|id| leases::look_up(&self.connection, *id))).await;
+            let results = join_all(ids.iter().map(|id| leases::look_up(&self.connection, *id))).await;
             let (mut rows, mut failed) = (Vec::new(), Vec::new());
-            for (id, answer) in ids.iter().zip(answers) {
-                match answer {
+            for (id, result) in ids.iter().zip(results) {
+                match result {
                     Ok(row) => rows.extend(row),
                     Err(error) if failed.is_empty() && !was_failing => {
                         tracing::warn!(%error, "cannot look up the TTL of a lease; retrying");
@@ -205,7 +205,7 @@ impl Feed {
             self.state.send_modify(|state| {
                 state.lookups.drain(..ids.len());
                 state.lookups.extend(failed);
-                state.note_lease_rows(rows.iter());
+                state.track_lease_rows(rows.iter());
                 self.record_rows(state, rows);
             });
             if was_failing {
@@ -245,7 +245,7 @@ impl Feed {
             return;
         }
         let rows: Vec<_> = new_leases.iter().map(|(revision, id)| (*revision, guessed_lease(*id))).collect();
-        state.note_lease_rows(rows.iter().map(|(_, row)| row));
+        state.track_lease_rows(rows.iter().map(|(_, row)| row));
         state.add_lookups(new_leases.into_iter().map(|(_, id)| id).collect());
         let mut effects = AppliedEffects { rows, ..AppliedEffects::default() };
         for WatchedRevision { revision, changes } in batch {
@@ -294,11 +294,11 @@ impl Feed {
 
 impl State {
     fn add_lookups(&mut self, ids: BTreeSet<LeaseId>) {
-        let room = MAX_WAITING_LOOKUPS.saturating_sub(self.lookups.len());
-        self.lookups.extend(ids.into_iter().take(room));
+        let capacity = MAX_WAITING_LOOKUPS.saturating_sub(self.lookups.len());
+        self.lookups.extend(ids.into_iter().take(capacity));
     }
 
-    fn note_lease_rows<'a>(&mut self, rows: impl Iterator<Item = &'a TableWrite>) {
+    fn track_lease_rows<'a>(&mut self, rows: impl Iterator<Item = &'a TableWrite>) {
         if let Some(recent) = &mut self.recent_leases {
             recent.extend(rows.map(|row| row.key.clone()));
         }

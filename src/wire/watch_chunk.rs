@@ -28,7 +28,7 @@ const EVENTS: u32 = 11;
 
 /// A chunk of a watch stream: consecutive encoded responses, each with its gRPC prefix.
 #[derive(Default)]
-pub struct WatchPiece {
+pub struct WatchChunk {
     bytes: Vec<u8>,
     /// The most recent response header, and the position of its encoding in `bytes`. It is reused, because the headers
     /// in one chunk differ at most in their revision.
@@ -37,7 +37,7 @@ pub struct WatchPiece {
     expected: usize,
 }
 
-impl WatchPiece {
+impl WatchChunk {
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
@@ -175,7 +175,7 @@ mod tests {
                 0..8,
             ),
         ) {
-            let (mut chunk, mut expected) = (WatchPiece::default(), Vec::new());
+            let (mut chunk, mut expected) = (WatchChunk::default(), Vec::new());
             for (watch_id, revision, events, method) in responses {
                 let revision = Revision(revision);
                 let events: Vec<_> =
@@ -184,7 +184,7 @@ mod tests {
                 let added = match method {
                     0 => chunk.add(&message),
                     1 => chunk.add_events(watch_id, revision, &message.events, header),
-                    _ => chunk.add_event_fields(watch_id, revision, &WatchPiece::event_fields(&message.events), header),
+                    _ => chunk.add_event_fields(watch_id, revision, &WatchChunk::event_fields(&message.events), header),
                 };
                 added.expect("the message is short");
                 expected.push(message.encode_to_vec());

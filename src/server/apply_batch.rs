@@ -23,7 +23,7 @@ const MAX_CHANGED_ROWS: usize = 1000;
 
 /// One apply batch, or one snapshot installation. It borrows the state machine, and everything that receives the
 /// results.
-pub struct ApplyTurn<'a> {
+pub struct ApplyBatch<'a> {
     pub applier: &'a mut Applier,
     pub mailbox: &'a Mailbox,
     pub hub: &'a mut HubInput,
@@ -45,7 +45,7 @@ pub enum Error {
     DataDir(#[from] datadir::Error),
 }
 
-impl ApplyTurn<'_> {
+impl ApplyBatch<'_> {
     /// Replaces the state with a received snapshot. All earlier entries must already be applied and published.
     pub fn install(self, install: Install) {
         assert_eq!(
@@ -58,7 +58,7 @@ impl ApplyTurn<'_> {
         self.progress.set_applied(install.position);
         self.hub.installed(self.applier.revision());
         self.mailbox.install(store_swap);
-        self.progress.answer_granted(self.outbox);
+        self.progress.reply_to_granted_readers(self.outbox);
         self.outbox.send();
         self.metrics.installing_snapshots.set(0);
     }
@@ -88,9 +88,9 @@ impl ApplyTurn<'_> {
             self.hub.publish(revision, changes);
         }
         for (replies, outcomes) in pending_replies {
-            replies.answer(outcomes, self.outbox);
+            replies.respond(outcomes, self.outbox);
         }
-        self.progress.answer_granted(self.outbox);
+        self.progress.reply_to_granted_readers(self.outbox);
         match undelivered {
             Some(changes) => self.hub.deliver(self.outbox, revision, changes).map_err(apply::Error::from)?,
             None => self.outbox.send(),
@@ -168,7 +168,7 @@ mod tests {
         let mailbox = Mailbox::default();
         let mut applier = Applier::new(state, LogPosition::default());
         prepare(&mut applier);
-        let apply_batch = ApplyTurn {
+        let apply_batch = ApplyBatch {
             applier: &mut applier,
             mailbox: &mailbox,
             hub: &mut hub,
