@@ -32,7 +32,7 @@ fi
 for file in /usr/local/bin/decklog /etc/systemd/system/decklog.service /etc/systemd/system/decklog-backup.service; do
   # A masked unit is a link to /dev/null, which is no regular file.
   if [ -f "$file" ]; then
-    echo "decklog: $file overrides the file installed by this package. See /usr/share/doc/decklog/docs/install.md." >&2
+    echo "decklog: $file overrides the file installed by this package. See /usr/share/doc/decklog/docs/upgrades.md#switch-from-the-archive-to-the-package." >&2
   fi
 done
 
