@@ -61,7 +61,7 @@ pub fn read(text: &str) -> Result<Vec<DocumentEntry>, DocumentError> {
     let DocumentNode::Block(entries) = document.value else {
         return Err(DocumentError::at(start, format!("it must be a map of flag names to values: {SYNTAX}")));
     };
-    check_duplicate_keys(&entries)?;
+    check_keys(&entries)?;
     Ok(entries)
 }
 
@@ -74,16 +74,24 @@ fn syntax_error(error: &serde_saphyr::Error) -> DocumentError {
     DocumentError { line, what: format!("{cause}: {SYNTAX}") }
 }
 
-/// Rejects a key that is set twice. etcd silently uses the last value.
-fn check_duplicate_keys(entries: &[DocumentEntry]) -> Result<(), DocumentError> {
+/// Rejects a malformed key, and a key that is set twice. etcd silently uses the last value.
+fn check_keys(entries: &[DocumentEntry]) -> Result<(), DocumentError> {
     for (index, entry) in entries.iter().enumerate() {
+        if entry.key.starts_with("//") {
+            return Err(DocumentError::at(entry.line, "a comment begins with #"));
+        }
+        // In `key=a: b` or `key a: b`, YAML takes the start of the value for part of the key. That value may be a
+        // password, so no message may quote this key.
+        if entry.key.contains(['=', ':', ' ', '\t']) {
+            return Err(DocumentError::at(entry.line, "a colon and a space must follow the key"));
+        }
         if let Some(first) = entries[..index].iter().find(|first| first.key.eq_ignore_ascii_case(&entry.key))
         {
             let what = format!("{:?} is already set on line {}: keep one of them", entry.key, first.line);
             return Err(DocumentError::at(entry.line, what));
         }
         if let DocumentNode::Block(inner) = &entry.value {
-            check_duplicate_keys(inner)?;
+            check_keys(inner)?;
         }
     }
     Ok(())

@@ -20,13 +20,6 @@ pub fn unknown_flag(name: &str) -> Error {
 
 /// Returns the error message for an unknown key in a configuration file, with a suggestion.
 pub fn unknown_key(name: &str) -> String {
-    if name.starts_with("//") {
-        return "a comment begins with #".to_owned();
-    }
-    // In `key=a: b` or `key:a: b`, YAML takes the start of the value for part of the key. That value may be a password.
-    if name.contains(['=', ':']) {
-        return "a colon and a space must follow the key".to_owned();
-    }
     match similar(name, &[]) {
         Some(known) => format!("unknown key {name:?}: did you mean {known}?"),
         None => format!("unknown key {name:?}: keys must match the flag names in --help"),

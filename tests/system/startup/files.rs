@@ -97,6 +97,8 @@ const REFUSED: &[(&str, &str)] = &[
     ("name: one\n\nwal-dir: x\nname: two\n", "line 4: \"name\" is already set on line 1: keep one of them"),
     ("name: one\n---\nname: two\n", "line 3: a second YAML document begins here: keep only one"),
     ("discovery-password=secret: x\n", "line 1: a colon and a space must follow the key"),
+    ("discovery-password secret: x\n", "line 1: a colon and a space must follow the key"),
+    ("discovery-config:\n  password=secret: x\n", "line 2: a colon and a space must follow the key"),
     ("name: one\0", "line 1: the file is not UTF-8: save it in that encoding"),
     (
         "grpc-keepalive-interval: soon\n",
