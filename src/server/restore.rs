@@ -64,7 +64,7 @@ pub(crate) fn restore<E: From<Error>>(
 }
 
 /// Creates a temporary data directory, which the caller must remove, even after an error. The store is returned open
-/// for `start_with`, because reading all keys again would make the restore take a fifth longer.
+/// for `start`, because reading all keys again would make the restore take a fifth longer.
 pub(crate) fn restore_temporary<E: From<Error>>(
     config: &Config,
     fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,

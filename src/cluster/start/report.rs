@@ -99,7 +99,7 @@ pub(crate) enum DirContents {
 #[serde(default)]
 pub(crate) struct ClusterView {
     pub cluster: u64,
-    /// The ID of the reporting member. 0 for etcd and for earlier releases.
+    /// The ID of the reporting member. 0 for etcd.
     #[serde(rename = "own")]
     pub member_id: u64,
     pub members: Vec<ListedMember>,
@@ -248,8 +248,8 @@ impl MemberReport {
         self.moved_to.as_ref().unwrap_or(&self.urls)
     }
 
-    /// Returns whether the reporting process holds the data of `member`. etcd and earlier releases do not report their
-    /// ID, so they are matched by URL.
+    /// Returns whether the reporting process holds the data of `member`. etcd does not report its ID, so it is
+    /// matched by URL.
     pub fn holds_member(&self, member: &ListedMember) -> bool {
         self.data_view().is_some_and(|view| {
             view.member_id == member.id || (view.member_id == 0 && member.has_any_url(&self.urls))

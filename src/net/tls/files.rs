@@ -5,7 +5,6 @@ use std::fs;
 use std::io;
 use std::net::IpAddr;
 
-use encoding_rs::UTF_8;
 use pem::Pem;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
@@ -51,7 +50,7 @@ pub fn certificates(file: &NamedFile) -> Result<Vec<CertificateDer<'static>>, Er
     }
     let (mut found, mut defects) = (Vec::new(), Vec::new());
     let is_wanted = |label: &str| CERTIFICATE_LABELS.contains(&label);
-    for block in blocks(file, &UTF_8.decode(&bytes).0, "certificate", is_wanted)? {
+    for block in blocks(file, &pem_text(&bytes), "certificate", is_wanted)? {
         match block {
             Err(defect) => defects.push(defect),
             Ok(block) if block.tag().starts_with("TRUSTED") && has_trust_settings(block.contents()) => {
@@ -88,7 +87,7 @@ fn is_der(bytes: &[u8]) -> bool {
 pub fn key(file: &NamedFile) -> Result<PrivateKeyDer<'static>, Error> {
     let mut bytes = read(file)?;
     if !is_der(&bytes) {
-        let text = UTF_8.decode(&bytes).0;
+        let text = pem_text(&bytes);
         let block = first(blocks(file, &text, "private key", |label| label.ends_with("PRIVATE KEY"))?);
         bytes = match block {
             Ok(block) if !block.tag().starts_with("ENCRYPTED") => block.into_contents(),
@@ -108,9 +107,7 @@ pub fn key(file: &NamedFile) -> Result<PrivateKeyDer<'static>, Error> {
 /// See `Error`. `Missing` if the file has neither a public key nor a certificate.
 pub fn public_key(file: &NamedFile) -> Result<Vec<u8>, Error> {
     let bytes = read(file)?;
-    if let Ok(keys) =
-        blocks(file, &UTF_8.decode(&bytes).0, "public key", |label| label.ends_with("PUBLIC KEY"))
-    {
+    if let Ok(keys) = blocks(file, &pem_text(&bytes), "public key", |label| label.ends_with("PUBLIC KEY")) {
         return first(keys).map(Pem::into_contents).map_err(|defect| damaged(file, defect));
     }
     let certificate = certificates(file)?.remove(0);
@@ -129,20 +126,28 @@ pub fn revocation_lists(file: &NamedFile) -> Result<Vec<CertificateRevocationLis
         return Ok(vec![bytes.into()]);
     }
     // `cat` puts a list on the `END` line of the previous one if that has no final newline.
-    let text = UTF_8.decode(&bytes).0.replace("----------BEGIN ", "-----\n-----BEGIN ");
+    let text = pem_text(&bytes).replace("----------BEGIN ", "-----\n-----BEGIN ");
+    // Indented and commented-out lists are no errors, because a running member would then keep its outdated lists.
+    let lines = text.split(['\r', '\n']).map(str::trim_start).filter(|line| !line.starts_with('#'));
+    let text = lines.collect::<Vec<_>>().join("\n");
     let lists: Result<Vec<_>, _> =
-        blocks(file, &text, "revocation list", |label| label == "X509 CRL")?.into_iter().collect();
+        blocks(file, &text, "revocation list", |label| label.ends_with("CRL"))?.into_iter().collect();
     let lists = lists.map_err(|defect| damaged(file, defect))?;
-    // A list that lost its `BEGIN` line, or was appended in DER or another encoding, looks like text between the blocks.
-    let markers = String::from_utf8_lossy(&bytes).replace('\0', "").matches("X509 CRL-----").count();
+    // A list that lost its `BEGIN` line, or was appended in DER, looks like text between the blocks.
     let has_binary = text.contains(|letter: char| letter.is_control() && !letter.is_whitespace());
-    if has_binary || markers != 2 * lists.len() {
+    if has_binary || text.matches("CRL-----").count() != 2 * lists.len() {
         return Err(damaged(
             file,
             "a list is truncated, or in another encoding than the others; copy the lists again",
         ));
     }
     Ok(lists.into_iter().map(|list| list.into_contents().into()).collect())
+}
+
+/// Returns the text of a PEM file. PEM is ASCII, so removing byte order marks and zero bytes also decodes UTF-16. A
+/// real decoder would lose the blocks that `cat` has appended in another encoding.
+fn pem_text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).replace(['\0', '\u{feff}', char::REPLACEMENT_CHARACTER], "")
 }
 
 /// Returns the host names that `/etc/hosts` lists for an address, or none if the file is missing.
@@ -166,8 +171,7 @@ fn blocks(
     wanted: &'static str,
     is_wanted: fn(&str) -> bool,
 ) -> Result<Vec<Block>, Error> {
-    // Concatenated files may have a byte order mark in the middle.
-    let text = format!("\n{text}").replace('\u{feff}', "");
+    let text = format!("\n{text}");
     let mut found = Vec::new();
     for (before, rest) in text.split(BEGIN).zip(text.split(BEGIN).skip(1)) {
         if label(rest).is_some_and(is_wanted) {

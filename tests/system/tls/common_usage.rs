@@ -119,7 +119,6 @@ fn a_malformed_revocation_list_is_refused() {
     let good = openssl(&authority.file(""), "crl -inform DER -in crl.der");
     let flag = format!("--client-crl-file={}", authority.file("crl.pem"));
     let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
-    let utf16: Vec<u8> = format!("\u{feff}{good}").encode_utf16().flat_map(u16::to_le_bytes).collect();
     let der = fs::read(authority.file("crl.der")).expect("the file exists");
     let (unterminated, good) = (good.trim_end().as_bytes(), good.as_bytes());
     for (parts, why) in [
@@ -127,11 +126,9 @@ fn a_malformed_revocation_list_is_refused() {
         ([&good[..100], good], "a PEM block is truncated"),
         ([unterminated, &good[..100]], "a PEM block is truncated"),
         ([good, &good[20..]], "a list is truncated"),
-        ([good, &utf16], "another encoding"),
-        ([&utf16, good], "another encoding"),
         ([&der, good], "is damaged"),
         ([good, &der], "another encoding"),
-        ([b" ", good], "text precede BEGIN"),
+        ([b"list: ", good], "text precede BEGIN"),
         ([&der, &der[..50]], "is damaged"),
     ] {
         fs::write(authority.file("crl.pem"), parts.concat()).expect("written");
@@ -152,7 +149,18 @@ async fn every_revocation_list_in_a_file_applies() {
     let block = &text[text.find("-----BEGIN").expect("a block")..];
     let flag = format!("--client-crl-file={}", authority.file("lists"));
     let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
+    let prefixed =
+        |prefix: &str, text: &str| text.lines().flat_map(|line| [prefix, line, "\n"]).collect::<String>();
+    let utf16 = |text: &str| -> Vec<u8> {
+        format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect()
+    };
     for (content, is_accepted) in [
+        ((prefixed("# ", &text) + &empty).into_bytes(), true),
+        ((prefixed("# ", &empty) + &text).into_bytes(), false),
+        ((prefixed("  ", &text) + &empty).into_bytes(), false),
+        ((text.replace("X509 CRL", "CRL") + &empty).into_bytes(), false),
+        ([utf16(&empty), text.clone().into_bytes()].concat(), false),
+        ([empty.clone().into_bytes(), utf16(&text)].concat(), false),
         (empty.repeat(2).into_bytes(), true),
         (format!("{empty}{text}").into_bytes(), false),
         (format!("{}{block}", empty.trim_end()).into_bytes(), false),
