@@ -82,7 +82,7 @@ fn check_keys(entries: &[DocumentEntry]) -> Result<(), DocumentError> {
         }
         // In `key=a: b` or `key a: b`, YAML takes the start of the value for part of the key. That value may be a
         // password, so no message may quote this key.
-        if entry.key.contains(['=', ':', ' ', '\t']) {
+        if entry.key.contains(['=', ':']) || entry.key.contains(char::is_whitespace) {
             return Err(DocumentError::at(entry.line, "a colon and a space must follow the key"));
         }
         if let Some(first) = entries[..index].iter().find(|first| first.key.eq_ignore_ascii_case(&entry.key))
