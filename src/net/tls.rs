@@ -368,19 +368,11 @@ fn revoked(file: Option<&NamedFile>) -> Result<std::collections::BTreeSet<Vec<u8
     let Some(file) = file else { return Ok(Default::default()) };
     let mut serials = std::collections::BTreeSet::new();
     for list in files::revocation_lists(file)? {
-        // A DER file may hold several lists, one after another.
-        let mut rest = list.as_ref();
-        loop {
-            let (after, list) =
-                CertificateRevocationList::from_der(rest).map_err(|error| files::damaged(file, error))?;
-            serials.extend(
-                list.iter_revoked_certificates().map(|revoked| without_leading_zeros(revoked.raw_serial())),
-            );
-            rest = after.trim_ascii_start();
-            if rest.is_empty() {
-                break;
-            }
-        }
+        let (_, list) =
+            CertificateRevocationList::from_der(&list).map_err(|error| files::damaged(file, error))?;
+        serials.extend(
+            list.iter_revoked_certificates().map(|revoked| without_leading_zeros(revoked.raw_serial())),
+        );
     }
     Ok(serials)
 }

@@ -36,7 +36,15 @@ pub enum Error {
     Damaged { file: String, reason: String },
 }
 
-/// One section of a PEM file, or why it is malformed.
+/// The text around one `BEGIN` of a PEM file.
+struct Section<'a> {
+    /// What precedes `BEGIN` on its line.
+    prefix: &'a str,
+    /// What follows `BEGIN`, up to the next one.
+    rest: &'a str,
+}
+
+/// A parsed section of a PEM file, or why it is malformed.
 type Block = Result<Pem, &'static str>;
 
 /// Reads all certificates in a file. As in etcd, malformed PEM blocks are skipped as long as a valid one remains.
@@ -115,33 +123,34 @@ pub fn public_key(file: &NamedFile) -> Result<Vec<u8>, Error> {
     Ok(parsed.1.public_key().raw.to_vec())
 }
 
-/// Reads all certificate revocation lists in a file. Skipping one would accept the certificates that it revokes, so a
-/// malformed list is an error.
+/// Reads every certificate revocation list in a file, in DER or PEM, whatever surrounds it. Skipping a list would
+/// accept the certificates that it revokes. So would refusing the file, because a running member then keeps its
+/// previous lists. Only a truncated list is therefore an error.
 ///
 /// # Errors
 /// See `Error`. `Missing` if the file has no revocation list.
 pub fn revocation_lists(file: &NamedFile) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
     let bytes = read(file)?;
-    if is_der(&bytes) {
-        return Ok(vec![bytes.into()]);
+    let (mut lists, mut rest) = (Vec::new(), &bytes[..]);
+    // A list in DER starts with a tag and a long length. This pair of bytes never occurs in UTF-8.
+    while let Some(start) = rest.array_windows().position(|pair| matches!(pair, [SEQUENCE, 0x81..=0x84])) {
+        let (after, _) = x509_parser::parse_x509_crl(&rest[start..]).map_err(|error| damaged(file, error))?;
+        lists.push(rest[start..rest.len() - after.len()].to_vec().into());
+        rest = after;
     }
-    // `cat` puts a list on the `END` line of the previous one if that has no final newline.
-    let text = pem_text(&bytes).replace("----------BEGIN ", "-----\n-----BEGIN ");
-    // Indented and commented-out lists are no errors, because a running member would then keep its outdated lists.
-    let lines = text.split(['\r', '\n']).map(str::trim_start).filter(|line| !line.starts_with('#'));
-    let text = lines.collect::<Vec<_>>().join("\n");
-    let lists: Result<Vec<_>, _> =
-        blocks(file, &text, "revocation list", |label| label.ends_with("CRL"))?.into_iter().collect();
-    let lists = lists.map_err(|defect| damaged(file, defect))?;
-    // A list that lost its `BEGIN` line, or was appended in DER, looks like text between the blocks.
-    let has_binary = text.contains(|letter: char| letter.is_control() && !letter.is_whitespace());
-    if has_binary || text.matches("CRL-----").count() != 2 * lists.len() {
-        return Err(damaged(
-            file,
-            "a list is truncated, or in another encoding than the others; copy the lists again",
-        ));
+    let text = pem_text(&bytes);
+    let sections = sections(&text, |label| label.ends_with("CRL"));
+    if text.matches("-----END X509 CRL").count() > sections.len() {
+        return Err(damaged(file, TRUNCATED));
     }
-    Ok(lists.into_iter().map(|list| list.into_contents().into()).collect())
+    for Section { prefix, rest } in sections {
+        match parse(rest) {
+            Ok(list) => lists.push(list.into_contents().into()),
+            Err(_commented_out) if prefix.trim_start().starts_with(['#', ';', '/']) => {}
+            Err(defect) => return Err(damaged(file, defect)),
+        }
+    }
+    if lists.is_empty() { Err(missing(file, &text, "revocation list")) } else { Ok(lists) }
 }
 
 /// Returns the text of a PEM file. PEM is ASCII, so removing byte order marks and zero bytes also decodes UTF-16. A
@@ -163,26 +172,30 @@ pub(super) fn local_names(address: IpAddr) -> Vec<String> {
     names
 }
 
-/// Returns the PEM blocks whose label `is_wanted` accepts, or an error if there are none. Each block is parsed on its
-/// own, so that a truncated one does not hide the next.
+/// Returns the PEM blocks whose label `is_wanted` accepts, or an error if there are none.
 fn blocks(
     file: &NamedFile,
     text: &str,
     wanted: &'static str,
     is_wanted: fn(&str) -> bool,
 ) -> Result<Vec<Block>, Error> {
-    let text = format!("\n{text}");
-    let mut found = Vec::new();
-    for (before, rest) in text.split(BEGIN).zip(text.split(BEGIN).skip(1)) {
-        if label(rest).is_some_and(is_wanted) {
-            // etcd ignores a block that does not start its line, so an operator may have disabled a CA by indenting it.
-            found.push(if before.ends_with(['\r', '\n']) { parse(rest) } else { Err(MISPLACED) });
-        }
+    let sections = sections(text, is_wanted);
+    if sections.is_empty() {
+        return Err(missing(file, text, wanted));
     }
-    if found.is_empty() {
-        return Err(Error::Missing { file: file.to_string(), wanted, found: found_instead(&text) });
-    }
-    Ok(found)
+    // etcd ignores a block that does not start its line, so an operator may have disabled one of several CAs by
+    // indenting it. If no block starts its line, the file was more likely copied from YAML.
+    let accepts_indented = sections.iter().all(|section| !section.prefix.is_empty());
+    let is_placed = |prefix: &str| prefix.is_empty() || (accepts_indented && prefix.trim().is_empty());
+    Ok(sections.iter().map(|it| if is_placed(it.prefix) { parse(it.rest) } else { Err(MISPLACED) }).collect())
+}
+
+/// Splits a text at each `BEGIN`, so that a truncated block does not hide the next one. Returns the sections whose label
+/// `is_wanted` accepts.
+fn sections(text: &str, is_wanted: fn(&str) -> bool) -> Vec<Section<'_>> {
+    let prefixes = text.split(BEGIN).filter_map(|before| before.rsplit(['\r', '\n']).next());
+    let all = prefixes.zip(text.split(BEGIN).skip(1)).map(|(prefix, rest)| Section { prefix, rest });
+    all.filter(|section| label(section.rest).is_some_and(is_wanted)).collect()
 }
 
 /// Returns a block's label, given the text after `BEGIN`.
@@ -196,13 +209,17 @@ fn parse(rest: &str) -> Block {
     pem::parse(format!("{BEGIN}{rest}").replace(['\r', '\n'], " ")).or(Err(TRUNCATED))
 }
 
-/// Returns the first block that starts its line.
+/// Returns the first block that is not commented out or indented.
 fn first(blocks: Vec<Block>) -> Block {
     blocks.into_iter().find(|block| *block != Err(MISPLACED)).unwrap_or(Err(MISPLACED))
 }
 
 pub(super) fn damaged(file: &NamedFile, reason: impl ToString) -> Error {
     Error::Damaged { file: file.to_string(), reason: reason.to_string() }
+}
+
+fn missing(file: &NamedFile, text: &str, wanted: &'static str) -> Error {
+    Error::Missing { file: file.to_string(), wanted, found: found_instead(text) }
 }
 
 /// Describes what a file contains instead of the expected PEM block, as a suffix for the error message.

@@ -125,10 +125,8 @@ fn a_malformed_revocation_list_is_refused() {
         ([good, &good[..100]], "a PEM block is truncated"),
         ([&good[..100], good], "a PEM block is truncated"),
         ([unterminated, &good[..100]], "a PEM block is truncated"),
-        ([good, &good[20..]], "a list is truncated"),
-        ([&der, good], "is damaged"),
-        ([good, &der], "another encoding"),
-        ([b"list: ", good], "text precede BEGIN"),
+        ([good, &good[20..]], "a PEM block is truncated"),
+        ([good, &der[..50]], "is damaged"),
         ([&der, &der[..50]], "is damaged"),
     ] {
         fs::write(authority.file("crl.pem"), parts.concat()).expect("written");
@@ -164,7 +162,11 @@ async fn every_revocation_list_in_a_file_applies() {
         (empty.repeat(2).into_bytes(), true),
         (format!("{empty}{text}").into_bytes(), false),
         (format!("{}{block}", empty.trim_end()).into_bytes(), false),
-        ([empty_der, der].concat(), false),
+        (format!("{}-----Issuing CRL-----\nlist: {block}\x1a", prefixed("; ", &empty)).into_bytes(), false),
+        (utf16(&format!("список\n{text}")), false),
+        ([empty.as_bytes(), &der].concat(), false),
+        ([&empty_der, block.as_bytes()].concat(), false),
+        ([empty_der, der, vec![0; 9]].concat(), false),
     ] {
         fs::write(authority.file("lists"), content).expect("written");
         let (launch, url) = with_tls(decklog_program(), &authority, &[&flag, &trust]);
@@ -243,6 +245,8 @@ fn pem_files_with_extra_text_are_read_or_explained() {
     };
     assert_eq!(load_error([&ca, &certificate, &key].map(|text| format!("0 s:CN = a\n{text}"))), "");
     assert_eq!(load_error([&ca, &certificate, &key].map(|text| text.replace('\n', "\r\n\r\n"))), "");
+    let indented = |text: &String| text.lines().map(|line| format!("    {line}\n")).collect::<String>();
+    assert_eq!(load_error([&ca, &certificate, &key].map(indented)), "");
     assert_eq!(load_error([ca.clone(), certificate.clone(), format!("# {key}{key}")]), "");
     let with_ca = |text: String| load_error([text, certificate.clone(), key.clone()]);
     for label in ["X509 CERTIFICATE", "TRUSTED CERTIFICATE"] {
@@ -250,9 +254,7 @@ fn pem_files_with_extra_text_are_read_or_explained() {
     }
     let rejected = openssl(&authority.file(""), "x509 -in ca.crt -trustout -addreject serverAuth");
     assert!(with_ca(rejected).contains("has OpenSSL's trust settings"));
-    for prefix in ["ca: ", "    "] {
-        assert!(with_ca(format!("{prefix}{ca}")).ends_with("text precede BEGIN on its line; remove them"));
-    }
+    assert!(with_ca(format!("ca: {ca}")).ends_with("text precede BEGIN on its line; remove them"));
 }
 
 /// etcd ignores an indented PEM block, so an operator may have indented a CA to disable it.
