@@ -340,6 +340,7 @@ impl Block {
         next.filter(is_next).or_else(|| self.find(at))
     }
 
+    #[inline]
     fn change(&self, position: usize) -> Change<'_> {
         let (flags, rest) = self.data[self.changes[position].start as usize..].split_at(1);
         let (length, rest) = rest.split_at(4);
