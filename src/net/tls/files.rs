@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use pem::Pem;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use x509_parser::parse_x509_crl;
 
 use crate::config::NamedFile;
 
@@ -123,34 +124,44 @@ pub fn public_key(file: &NamedFile) -> Result<Vec<u8>, Error> {
     Ok(parsed.1.public_key().raw.to_vec())
 }
 
-/// Reads every certificate revocation list in a file, in DER or PEM, whatever surrounds it. Skipping a list would
-/// accept the certificates that it revokes. So would refusing the file, because a running member then keeps its
-/// previous lists. Only a truncated list is therefore an error.
+/// Reads every certificate revocation list in a file, in DER or PEM. Skipping a list would accept the certificates that
+/// it revokes. So would refusing the file for its other contents, because a running member then keeps its previous
+/// lists.
 ///
 /// # Errors
-/// See `Error`. `Missing` if the file has no revocation list.
+/// See `Error`. `Missing` if the file has no revocation list, and `Damaged` for a truncated PEM block.
 pub fn revocation_lists(file: &NamedFile) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
     let bytes = read(file)?;
-    let (mut lists, mut rest) = (Vec::new(), &bytes[..]);
-    // A list in DER starts with a tag and a long length. This pair of bytes never occurs in UTF-8.
+    let (mut lists, mut rest, mut has_other_der) = (Vec::new(), &bytes[..], false);
+    // A list in DER starts with a tag and a length of at least 128 bytes.
     while let Some(start) = rest.array_windows().position(|pair| matches!(pair, [SEQUENCE, 0x81..=0x84])) {
-        let (after, _) = x509_parser::parse_x509_crl(&rest[start..]).map_err(|error| damaged(file, error))?;
-        lists.push(rest[start..rest.len() - after.len()].to_vec().into());
-        rest = after;
-    }
-    let text = pem_text(&bytes);
-    let sections = sections(&text, |label| label.ends_with("CRL"));
-    if text.matches("-----END X509 CRL").count() > sections.len() {
-        return Err(damaged(file, TRUNCATED));
-    }
-    for Section { prefix, rest } in sections {
-        match parse(rest) {
-            Ok(list) => lists.push(list.into_contents().into()),
-            Err(_commented_out) if prefix.trim_start().starts_with(['#', ';', '/']) => {}
-            Err(defect) => return Err(damaged(file, defect)),
+        if let Ok((after, _)) = parse_x509_crl(&rest[start..]) {
+            lists.push(rest[start..rest.len() - after.len()].to_vec().into());
+            rest = after;
+        } else {
+            (rest, has_other_der) = (&rest[start + 1..], true);
         }
     }
-    if lists.is_empty() { Err(missing(file, &text, "revocation list")) } else { Ok(lists) }
+    // `cat` puts a list on the `END` line of the previous one if that has no final newline.
+    let text = pem_text(&bytes).replace("----------BEGIN ", "-----\n-----BEGIN ");
+    for Section { prefix, rest } in sections(&text, |label| label.ends_with("CRL")) {
+        // Text before `BEGIN` may comment the block out, which leaves it unreadable.
+        let may_be_comment = !prefix.trim().is_empty();
+        match parse(rest) {
+            Ok(list) if !may_be_comment || parse_x509_crl(list.contents()).is_ok() => {
+                lists.push(list.into_contents().into())
+            }
+            Err(defect) if !may_be_comment => return Err(damaged(file, defect)),
+            _ => {}
+        }
+    }
+    if lists.is_empty() {
+        return Err(missing(file, &text, "revocation list"));
+    }
+    if has_other_der || text.matches("CRL-----").count() > 2 * lists.len() {
+        tracing::warn!(%file, lists = lists.len(), "the file has more than these revocation lists; check that no list is truncated");
+    }
+    Ok(lists)
 }
 
 /// Returns the text of a PEM file. PEM is ASCII, so removing byte order marks and zero bytes also decodes UTF-16. A

@@ -125,9 +125,7 @@ fn a_malformed_revocation_list_is_refused() {
         ([good, &good[..100]], "a PEM block is truncated"),
         ([&good[..100], good], "a PEM block is truncated"),
         ([unterminated, &good[..100]], "a PEM block is truncated"),
-        ([good, &good[20..]], "a PEM block is truncated"),
-        ([good, &der[..50]], "is damaged"),
-        ([&der, &der[..50]], "is damaged"),
+        ([&der[..50], b""], "contains no revocation list"),
     ] {
         fs::write(authority.file("crl.pem"), parts.concat()).expect("written");
         let refused = startup_error(&with_tls(decklog_program(), &authority, &[&flag, &trust]).0);
@@ -147,6 +145,8 @@ async fn every_revocation_list_in_a_file_applies() {
     let block = &text[text.find("-----BEGIN").expect("a block")..];
     let flag = format!("--client-crl-file={}", authority.file("lists"));
     let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
+    openssl(&authority.file(""), "x509 -in ca.crt -outform DER -out ca.der");
+    let ca = fs::read(authority.file("ca.der")).expect("the file exists");
     let prefixed =
         |prefix: &str, text: &str| text.lines().flat_map(|line| [prefix, line, "\n"]).collect::<String>();
     let utf16 = |text: &str| -> Vec<u8> {
@@ -164,6 +164,13 @@ async fn every_revocation_list_in_a_file_applies() {
         (format!("{}{block}", empty.trim_end()).into_bytes(), false),
         (format!("{}-----Issuing CRL-----\nlist: {block}\x1a", prefixed("; ", &empty)).into_bytes(), false),
         (utf16(&format!("список\n{text}")), false),
+        (utf16(&format!("# 退職のため失効\n{text}")), false),
+        (
+            format!("{}{}{text}{}", prefixed("> ", &empty), prefixed("//", &empty), &block[20..])
+                .into_bytes(),
+            false,
+        ),
+        ([&der[..], &ca].concat(), false),
         ([empty.as_bytes(), &der].concat(), false),
         ([&empty_der, block.as_bytes()].concat(), false),
         ([empty_der, der, vec![0; 9]].concat(), false),
