@@ -132,22 +132,14 @@ pub fn public_key(file: &NamedFile) -> Result<Vec<u8>, Error> {
 /// See `Error`. `Missing` if the file has no revocation list, and `Damaged` for a truncated PEM block.
 pub fn revocation_lists(file: &NamedFile) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
     let bytes = read(file)?;
-    let (mut lists, mut rest, mut has_other_der) = (Vec::new(), &bytes[..], false);
-    // A list in DER starts with a tag and a length of at least 128 bytes.
-    while let Some(start) = rest.array_windows().position(|pair| matches!(pair, [SEQUENCE, 0x81..=0x84])) {
-        if let Ok((after, _)) = parse_x509_crl(&rest[start..]) {
-            lists.push(rest[start..rest.len() - after.len()].to_vec().into());
-            rest = after;
-        } else {
-            (rest, has_other_der) = (&rest[start + 1..], true);
-        }
-    }
+    let (mut lists, has_other_der) = der_lists(&bytes);
     // `cat` puts a list on the `END` line of the previous one if that has no final newline.
     let text = pem_text(&bytes).replace("----------BEGIN ", "-----\n-----BEGIN ");
-    for Section { prefix, rest } in sections(&text, |label| label.ends_with("CRL")) {
+    for Section { prefix, rest } in sections(&text, |label| label.ends_with("CRL") || label == "PKCS7") {
         // Text before `BEGIN` may comment the block out, which leaves it unreadable.
         let may_be_comment = !prefix.trim().is_empty();
         match parse(rest) {
+            Ok(bundle) if bundle.tag() == "PKCS7" => lists.extend(der_lists(bundle.contents()).0),
             Ok(list) if !may_be_comment || parse_x509_crl(list.contents()).is_ok() => {
                 lists.push(list.into_contents().into())
             }
@@ -162,6 +154,21 @@ pub fn revocation_lists(file: &NamedFile) -> Result<Vec<CertificateRevocationLis
         tracing::warn!(%file, lists = lists.len(), "the file has more than these revocation lists; check that no list is truncated");
     }
     Ok(lists)
+}
+
+/// Returns the revocation lists in DER that occur anywhere in `rest`, and whether it seems to have other DER data.
+fn der_lists(mut rest: &[u8]) -> (Vec<CertificateRevocationListDer<'static>>, bool) {
+    let (mut lists, mut has_other_der) = (Vec::new(), false);
+    // A list starts with a tag and a length of at least 128 bytes.
+    while let Some(start) = rest.array_windows().position(|pair| matches!(pair, [SEQUENCE, 0x81..=0x84])) {
+        if let Ok((after, _)) = parse_x509_crl(&rest[start..]) {
+            lists.push(rest[start..rest.len() - after.len()].to_vec().into());
+            rest = after;
+        } else {
+            (rest, has_other_der) = (&rest[start + 1..], true);
+        }
+    }
+    (lists, has_other_der)
 }
 
 /// Returns the text of a PEM file. PEM is ASCII, so removing byte order marks and zero bytes also decodes UTF-16. A

@@ -146,6 +146,7 @@ async fn every_revocation_list_in_a_file_applies() {
     let flag = format!("--client-crl-file={}", authority.file("lists"));
     let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
     openssl(&authority.file(""), "x509 -in ca.crt -outform DER -out ca.der");
+    let bundle = openssl(&authority.file(""), "crl2pkcs7 -inform DER -in crl.der");
     let ca = fs::read(authority.file("ca.der")).expect("the file exists");
     let prefixed =
         |prefix: &str, text: &str| text.lines().flat_map(|line| [prefix, line, "\n"]).collect::<String>();
@@ -171,6 +172,7 @@ async fn every_revocation_list_in_a_file_applies() {
             false,
         ),
         ([&der[..], &ca].concat(), false),
+        (format!("{empty}{bundle}").into_bytes(), false),
         ([empty.as_bytes(), &der].concat(), false),
         ([&empty_der, block.as_bytes()].concat(), false),
         ([empty_der, der, vec![0; 9]].concat(), false),
