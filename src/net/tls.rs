@@ -11,6 +11,7 @@ mod expiry;
 pub(crate) mod files;
 pub mod fuzzing;
 mod p521;
+mod revocations;
 mod self_signed;
 mod signature;
 mod verify;
@@ -31,7 +32,6 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 use tokio_rustls::{TlsConnector, TlsStream};
-use x509_parser::prelude::{CertificateRevocationList, FromDer};
 
 use super::socket::Socket;
 use super::stream::Stream;
@@ -40,9 +40,9 @@ pub use accept::HandshakeError;
 use accept::Handshakes;
 pub use arguments::TlsArguments;
 pub use certificate::Certificate;
-use certificate::without_leading_zeros;
 use chain::{Defect, TrustedCas};
 pub(crate) use expiry::ChainExpiry;
+use revocations::Revocations;
 use verify::{ClientVerifier, Rules, ServerVerifier};
 
 /// Why the TLS files or settings cannot be used, as a one-line message.
@@ -84,6 +84,7 @@ pub struct Tls(Arc<Shared>);
 struct Shared {
     config: TlsConfig,
     current: ArcSwap<Credentials>,
+    rules: Arc<Rules>,
     /// The version of each certificate, key, CA and CRL file at the last reload check. The lock is held during a check.
     last_versions: Mutex<Vec<FileVersion>>,
     handshakes: Handshakes,
@@ -116,15 +117,24 @@ impl Tls {
     /// See `Error`.
     pub fn load(config: TlsConfig) -> Result<Self, Error> {
         let last_versions = Mutex::new(file_versions(&config));
-        let current = ArcSwap::from_pointee(Credentials::load(&config)?);
-        Ok(Self(Arc::new(Shared { config, current, last_versions, handshakes: Handshakes::default() })))
+        let rules = Arc::new(Rules { revoked: Revocations::default(), allowed: config.allowed.clone() });
+        let current = ArcSwap::from_pointee(Credentials::load(&config, rules.clone())?);
+        config.revoked.iter().try_for_each(|file| rules.revoked.update(file))?;
+        Ok(Self(Arc::new(Shared {
+            config,
+            current,
+            rules,
+            last_versions,
+            handshakes: Handshakes::default(),
+        })))
     }
 
     /// Reloads the certificates if a file has changed since the last call, or if the self-signed certificate is due for
     /// renewal. Returns whether it reloaded them.
     ///
     /// # Errors
-    /// See `Error`. After an error, the previous certificates remain in use.
+    /// See `Error`. The revocation lists and the other files are reloaded independently, so that a fault in one cannot
+    /// keep admitting a certificate that the other now rejects. What fails keeps its previous contents.
     pub fn reload(&self) -> Result<bool, Error> {
         let mut last_versions = self.0.last_versions.lock();
         let now = file_versions(&self.0.config);
@@ -132,7 +142,11 @@ impl Tls {
             return Ok(false);
         }
         *last_versions = now;
-        self.0.current.store(Arc::new(Credentials::load(&self.0.config)?));
+        let revoked = self.0.config.revoked.iter().try_for_each(|file| self.0.rules.revoked.update(file));
+        let credentials = Credentials::load(&self.0.config, self.0.rules.clone());
+        let stored = credentials.map(|credentials| self.0.current.store(Arc::new(credentials)));
+        revoked?;
+        stored?;
         Ok(true)
     }
 
@@ -224,7 +238,7 @@ impl Shared {
 }
 
 impl Credentials {
-    fn load(config: &TlsConfig) -> Result<Self, Error> {
+    fn load(config: &TlsConfig, rules: Arc<Rules>) -> Result<Self, Error> {
         let generated;
         let identity = match &config.identity {
             CertificateSource::None => None,
@@ -236,8 +250,6 @@ impl Credentials {
         };
         let provider = provider(&config.protocol);
         let trusted = Arc::new(trusted(config)?);
-        let rules =
-            Arc::new(Rules { revoked: revoked(config.revoked.as_ref())?, allowed: config.allowed.clone() });
         let mut local = Vec::new();
         let server = match identity {
             Some(pair) => {
@@ -362,19 +374,6 @@ fn trusted(config: &TlsConfig) -> Result<TrustedCas, Error> {
         })?;
     }
     Ok(trusted)
-}
-
-fn revoked(file: Option<&NamedFile>) -> Result<std::collections::BTreeSet<Vec<u8>>, Error> {
-    let Some(file) = file else { return Ok(Default::default()) };
-    let mut serials = std::collections::BTreeSet::new();
-    for list in files::revocation_lists(file)? {
-        let (_, list) =
-            CertificateRevocationList::from_der(&list).map_err(|error| files::damaged(file, error))?;
-        serials.extend(
-            list.iter_revoked_certificates().map(|revoked| without_leading_zeros(revoked.raw_serial())),
-        );
-    }
-    Ok(serials)
 }
 
 fn file_versions(config: &TlsConfig) -> Vec<FileVersion> {

@@ -5,6 +5,7 @@ mod common_usage;
 mod files;
 mod listeners;
 mod names;
+mod revocations;
 mod sockets;
 mod trust;
 mod users;

@@ -1,21 +1,20 @@
-//! Reads certificates, keys and revocation lists from files. The files may be DER, or PEM as for etcd, including PEM in
-//! the encodings that Windows uses.
+//! Reads certificates and keys from files. The files may be DER, or PEM as for etcd, including PEM in the encodings
+//! that Windows uses.
 
 use std::fs;
 use std::io;
 use std::net::IpAddr;
 
 use pem::Pem;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
-use x509_parser::parse_x509_crl;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::config::NamedFile;
 
 /// The maximum file size, which is far above any usable certificate or revocation list.
 const MAX_BYTES: u64 = 64 << 20;
 /// The first byte of DER data.
-const SEQUENCE: u8 = 0x30;
-const BEGIN: &str = "-----BEGIN ";
+pub(super) const SEQUENCE: u8 = 0x30;
+pub(super) const BEGIN: &str = "-----BEGIN ";
 /// The PEM labels that OpenSSL writes or reads for certificates. etcd accepts a CA with any label.
 const CERTIFICATE_LABELS: [&str; 3] = ["CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE"];
 const HAS_TRUST_SETTINGS: &str = "a certificate has OpenSSL's trust settings, which cannot be enforced; remove them: openssl x509 -in FILE -out NEW";
@@ -38,11 +37,11 @@ pub enum Error {
 }
 
 /// The text around one `BEGIN` of a PEM file.
-struct Section<'a> {
+pub(super) struct Section<'a> {
     /// What precedes `BEGIN` on its line.
-    prefix: &'a str,
+    pub prefix: &'a str,
     /// What follows `BEGIN`, up to the next one.
-    rest: &'a str,
+    pub rest: &'a str,
 }
 
 /// A parsed section of a PEM file, or why it is malformed.
@@ -124,56 +123,9 @@ pub fn public_key(file: &NamedFile) -> Result<Vec<u8>, Error> {
     Ok(parsed.1.public_key().raw.to_vec())
 }
 
-/// Reads every certificate revocation list in a file, in DER or PEM. Skipping a list would accept the certificates that
-/// it revokes. So would refusing the file for its other contents, because a running member then keeps its previous
-/// lists.
-///
-/// # Errors
-/// See `Error`. `Missing` if the file has no revocation list, and `Damaged` for a truncated PEM block.
-pub fn revocation_lists(file: &NamedFile) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
-    let bytes = read(file)?;
-    let (mut lists, has_other_der) = der_lists(&bytes);
-    // `cat` puts a list on the `END` line of the previous one if that has no final newline.
-    let text = pem_text(&bytes).replace("----------BEGIN ", "-----\n-----BEGIN ");
-    for Section { prefix, rest } in sections(&text, |label| label.ends_with("CRL") || label == "PKCS7") {
-        // Text before `BEGIN` may comment the block out, which leaves it unreadable.
-        let may_be_comment = !prefix.trim().is_empty();
-        match parse(rest) {
-            Ok(bundle) if bundle.tag() == "PKCS7" => lists.extend(der_lists(bundle.contents()).0),
-            Ok(list) if !may_be_comment || parse_x509_crl(list.contents()).is_ok() => {
-                lists.push(list.into_contents().into())
-            }
-            Err(defect) if !may_be_comment => return Err(damaged(file, defect)),
-            _ => {}
-        }
-    }
-    if lists.is_empty() {
-        return Err(missing(file, &text, "revocation list"));
-    }
-    if has_other_der || text.matches("CRL-----").count() > 2 * lists.len() {
-        tracing::warn!(%file, lists = lists.len(), "the file has more than these revocation lists; check that no list is truncated");
-    }
-    Ok(lists)
-}
-
-/// Returns the revocation lists in DER that occur anywhere in `rest`, and whether it seems to have other DER data.
-fn der_lists(mut rest: &[u8]) -> (Vec<CertificateRevocationListDer<'static>>, bool) {
-    let (mut lists, mut has_other_der) = (Vec::new(), false);
-    // A list starts with a tag and a length of at least 128 bytes.
-    while let Some(start) = rest.array_windows().position(|pair| matches!(pair, [SEQUENCE, 0x81..=0x84])) {
-        if let Ok((after, _)) = parse_x509_crl(&rest[start..]) {
-            lists.push(rest[start..rest.len() - after.len()].to_vec().into());
-            rest = after;
-        } else {
-            (rest, has_other_der) = (&rest[start + 1..], true);
-        }
-    }
-    (lists, has_other_der)
-}
-
 /// Returns the text of a PEM file. PEM is ASCII, so removing byte order marks and zero bytes also decodes UTF-16. A
 /// real decoder would lose the blocks that `cat` has appended in another encoding.
-fn pem_text(bytes: &[u8]) -> String {
+pub(super) fn pem_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).replace(['\0', '\u{feff}', char::REPLACEMENT_CHARACTER], "")
 }
 
@@ -210,7 +162,7 @@ fn blocks(
 
 /// Splits a text at each `BEGIN`, so that a truncated block does not hide the next one. Returns the sections whose label
 /// `is_wanted` accepts.
-fn sections(text: &str, is_wanted: fn(&str) -> bool) -> Vec<Section<'_>> {
+pub(super) fn sections(text: &str, is_wanted: fn(&str) -> bool) -> Vec<Section<'_>> {
     let prefixes = text.split(BEGIN).filter_map(|before| before.rsplit(['\r', '\n']).next());
     let all = prefixes.zip(text.split(BEGIN).skip(1)).map(|(prefix, rest)| Section { prefix, rest });
     all.filter(|section| label(section.rest).is_some_and(is_wanted)).collect()
@@ -222,7 +174,7 @@ fn label(rest: &str) -> Option<&str> {
 }
 
 /// Parses a block, given the text after `BEGIN`. The parser's error is not shown, because it can quote a private key.
-fn parse(rest: &str) -> Block {
+pub(super) fn parse(rest: &str) -> Block {
     // etcd allows blank lines in a block, but the parser would take the lines before them for headers.
     pem::parse(format!("{BEGIN}{rest}").replace(['\r', '\n'], " ")).or(Err(TRUNCATED))
 }
@@ -236,7 +188,7 @@ pub(super) fn damaged(file: &NamedFile, reason: impl ToString) -> Error {
     Error::Damaged { file: file.to_string(), reason: reason.to_string() }
 }
 
-fn missing(file: &NamedFile, text: &str, wanted: &'static str) -> Error {
+pub(super) fn missing(file: &NamedFile, text: &str, wanted: &'static str) -> Error {
     Error::Missing { file: file.to_string(), wanted, found: found_instead(text) }
 }
 

@@ -5,6 +5,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use super::Certificate;
 use super::chain::{Purpose, TrustedCas};
 pub use super::files::{certificates, key};
+pub use super::revocations::Revocations;
 
 /// Checks whether the client chain `sent`, which starts with the leaf certificate, is accepted when `root` is trusted.
 pub fn accepts(root: CertificateDer<'static>, sent: &[CertificateDer<'_>]) -> bool {

@@ -1,7 +1,6 @@
 //! Decides which certificates to accept: they must be signed by a trusted CA, have an allowed name, and not be revoked.
 //! The `chain` module finds the path to the CA.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -14,14 +13,14 @@ use rustls::{
 
 use super::certificate::{Certificate, InvalidCertificate, parse};
 use super::chain::{self, Defect, Purpose, TrustedCas};
+use super::revocations::Revocations;
 use super::signature::{self, ALGORITHMS};
 use crate::config::AllowedNames;
 
 /// The additional conditions that a certificate signed by a trusted CA must meet.
 #[derive(Debug)]
 pub struct Rules {
-    /// The revoked serial numbers. As in etcd, they apply regardless of the issuing CA.
-    pub revoked: BTreeSet<Vec<u8>>,
+    pub revoked: Revocations,
     pub allowed: AllowedNames,
 }
 
@@ -36,13 +35,7 @@ enum Refusal {
 
 impl Rules {
     fn check(&self, end_entity: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Result<(), Error> {
-        if !self.revoked.is_empty() {
-            for certificate in std::iter::once(end_entity).chain(others) {
-                if self.revoked.contains(&Certificate::read(certificate)?.serial) {
-                    return Err(CertificateError::Revoked.into());
-                }
-            }
-        }
+        self.revoked.check(std::iter::once(end_entity).chain(others))?;
         let leaf = Certificate::read(end_entity)?;
         let refusal = match &self.allowed {
             AllowedNames::All => return Ok(()),

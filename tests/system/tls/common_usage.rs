@@ -14,7 +14,7 @@ use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
 /// Runs openssl in `dir`. Returns its stdout, even if it fails.
-fn openssl(dir: &str, args: &str) -> String {
+pub(super) fn openssl(dir: &str, args: &str) -> String {
     let mut command = Command::new("openssl");
     let output = CapturedProcess::run(command.current_dir(dir).args(args.split(' ')), "", LIMIT);
     output.expect("openssl ends").stdout_text()
@@ -25,7 +25,7 @@ fn decklog_and_etcd(test: &str) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Starts Decklog, checks that it exits with code 1, and returns its stderr.
-fn startup_error(launch: &Launch) -> String {
+pub(super) fn startup_error(launch: &Launch) -> String {
     let output = CapturedProcess::run(Command::new(decklog_program()).args(launch.args()), "", LIMIT);
     let output = output.expect("the server ends in time");
     assert_eq!(output.code, Some(1), "{output:?}");
@@ -109,78 +109,6 @@ async fn a_truncated_ca_is_skipped() {
         fs::write(authority.file("bundle.crt"), text).expect("written");
         let refused = startup_error(&with_tls(decklog_program(), &authority, &[&flag]).0);
         assert!(refused.contains(why), "{refused}");
-    }
-}
-
-#[test]
-fn a_malformed_revocation_list_is_refused() {
-    let (_dir, authority) = authority();
-    authority.revoke(&[2]);
-    let good = openssl(&authority.file(""), "crl -inform DER -in crl.der");
-    let flag = format!("--client-crl-file={}", authority.file("crl.pem"));
-    let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
-    let der = fs::read(authority.file("crl.der")).expect("the file exists");
-    let (unterminated, good) = (good.trim_end().as_bytes(), good.as_bytes());
-    for (parts, why) in [
-        ([good, &good[..100]], "a PEM block is truncated"),
-        ([&good[..100], good], "a PEM block is truncated"),
-        ([unterminated, &good[..100]], "a PEM block is truncated"),
-        ([&der[..50], b""], "contains no revocation list"),
-    ] {
-        fs::write(authority.file("crl.pem"), parts.concat()).expect("written");
-        let refused = startup_error(&with_tls(decklog_program(), &authority, &[&flag, &trust]).0);
-        assert!(refused.contains(why), "{why}: {refused}");
-    }
-}
-
-#[tokio::test]
-async fn every_revocation_list_in_a_file_applies() {
-    let (_dir, authority) = authority();
-    let list = |serials: &[u64]| {
-        authority.revoke(serials);
-        let der = fs::read(authority.file("crl.der")).expect("the file exists");
-        (der, openssl(&authority.file(""), "crl -inform DER -in crl.der -text"))
-    };
-    let ((empty_der, empty), (der, text)) = (list(&[]), list(&[2]));
-    let block = &text[text.find("-----BEGIN").expect("a block")..];
-    let flag = format!("--client-crl-file={}", authority.file("lists"));
-    let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
-    openssl(&authority.file(""), "x509 -in ca.crt -outform DER -out ca.der");
-    let bundle = openssl(&authority.file(""), "crl2pkcs7 -inform DER -in crl.der");
-    let ca = fs::read(authority.file("ca.der")).expect("the file exists");
-    let prefixed =
-        |prefix: &str, text: &str| text.lines().flat_map(|line| [prefix, line, "\n"]).collect::<String>();
-    let utf16 = |text: &str| -> Vec<u8> {
-        format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect()
-    };
-    for (content, is_accepted) in [
-        ((prefixed("# ", &text) + &empty).into_bytes(), true),
-        ((prefixed("# ", &empty) + &text).into_bytes(), false),
-        ((prefixed("  ", &text) + &empty).into_bytes(), false),
-        ((text.replace("X509 CRL", "CRL") + &empty).into_bytes(), false),
-        ([utf16(&empty), text.clone().into_bytes()].concat(), false),
-        ([empty.clone().into_bytes(), utf16(&text)].concat(), false),
-        (empty.repeat(2).into_bytes(), true),
-        (format!("{empty}{text}").into_bytes(), false),
-        (format!("{}{block}", empty.trim_end()).into_bytes(), false),
-        (format!("{}-----Issuing CRL-----\nlist: {block}\x1a", prefixed("; ", &empty)).into_bytes(), false),
-        (utf16(&format!("список\n{text}")), false),
-        (utf16(&format!("# 退職のため失効\n{text}")), false),
-        (
-            format!("{}{}{text}{}", prefixed("> ", &empty), prefixed("//", &empty), &block[20..])
-                .into_bytes(),
-            false,
-        ),
-        ([&der[..], &ca].concat(), false),
-        (format!("{empty}{bundle}").into_bytes(), false),
-        ([empty.as_bytes(), &der].concat(), false),
-        ([&empty_der, block.as_bytes()].concat(), false),
-        ([empty_der, der, vec![0; 9]].concat(), false),
-    ] {
-        fs::write(authority.file("lists"), content).expect("written");
-        let (launch, url) = with_tls(decklog_program(), &authority, &[&flag, &trust]);
-        let _server = Server::launch(launch).await;
-        assert_eq!(get(&url, &client_tls(&authority, "client")).await.is_ok(), is_accepted);
     }
 }
 

@@ -1,0 +1,140 @@
+//! The certificates that `--client-crl-file` or `--peer-crl-file` revokes. The file may hold several certificate
+//! revocation lists (CRLs) in DER, PEM or PKCS #7, with comments and certificates between them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use rustls::CertificateError;
+use rustls::pki_types::CertificateDer;
+use x509_parser::asn1_rs::{FromDer, Header};
+use x509_parser::{parse_x509_certificate, parse_x509_crl};
+
+use super::certificate::{Certificate, without_leading_zeros};
+use super::files::{self, BEGIN, Error, SEQUENCE, Section};
+use crate::config::NamedFile;
+
+const END: &str = "-----END ";
+const NO_BEGIN: &str = "base64 data has no BEGIN line; copy the file again, or convert the list to PEM";
+const INCOMPLETE: &str = "a revocation list is truncated or malformed; copy the file again";
+
+/// The serial numbers in one list, or why the list cannot be read.
+type List = Result<Vec<Vec<u8>>, &'static str>;
+
+/// The revoked serial numbers. As in etcd, they apply regardless of the issuing CA.
+#[derive(Debug, Default)]
+pub struct Revocations(ArcSwap<BTreeSet<Vec<u8>>>);
+
+impl Revocations {
+    /// # Errors
+    /// If a certificate of the chain is revoked, or cannot be parsed.
+    pub fn check<'a>(
+        &self,
+        chain: impl Iterator<Item = &'a CertificateDer<'a>>,
+    ) -> Result<(), rustls::Error> {
+        let serials = self.0.load();
+        if serials.is_empty() {
+            return Ok(());
+        }
+        for certificate in chain {
+            if serials.contains(&Certificate::read(certificate)?.serial) {
+                return Err(CertificateError::Revoked.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the serial numbers with those in a file. A damaged file can only add serial numbers: its intact lists
+    /// apply, and the previous ones stay revoked, because a damaged list may have held them.
+    ///
+    /// # Errors
+    /// If the file cannot be read, has no list, or has a damaged one.
+    pub fn update(&self, file: &NamedFile) -> Result<(), Error> {
+        let lists = read(file)?;
+        let defect = lists.iter().find_map(|list| list.as_ref().err().copied());
+        let mut serials: BTreeSet<_> = lists.into_iter().flatten().flatten().collect();
+        if defect.is_some() {
+            serials.extend(self.0.load().iter().cloned());
+        }
+        self.0.store(Arc::new(serials));
+        defect.map_or(Ok(()), |defect| Err(files::damaged(file, defect)))
+    }
+}
+
+fn read(file: &NamedFile) -> Result<Vec<List>, Error> {
+    let bytes = files::read(file)?;
+    let text = files::pem_text(&bytes);
+    let mut lists = der_lists(&bytes);
+    let sections = files::sections(&text, |_label| true);
+    let (comments, blocks): (Vec<_>, Vec<_>) = sections.into_iter().partition(is_commented_out);
+    lists.extend(blocks.iter().flat_map(pem_lists));
+    if has_data_outside_blocks(&text) {
+        lists.push(Err(NO_BEGIN));
+    }
+    match (lists.is_empty(), comments.is_empty()) {
+        (true, true) => Err(files::missing(file, &text, "revocation list")),
+        (true, false) => Err(files::damaged(file, "its revocation lists are all commented out")),
+        (false, _) => Ok(lists),
+    }
+}
+
+/// Checks whether text precedes both `BEGIN` and the data. In base64, every list starts with `M`. A backslash belongs to
+/// the escaped line break of a JSON string, which is not a comment.
+fn is_commented_out(block: &Section) -> bool {
+    let data = block.rest.split_once("-----").map_or("", |(_label, data)| data);
+    !block.prefix.trim().is_empty() && !data.trim_start().starts_with(['M', '\\'])
+}
+
+/// Checks for the first or last line of a list that has no `BEGIN` line, such as the output of `cfssl gencrl`.
+fn has_data_outside_blocks(text: &str) -> bool {
+    let mut parts = text.split(BEGIN);
+    let outside = parts.next().into_iter().chain(parts.filter_map(|block| Some(block.split_once(END)?.1)));
+    let is_first_line = |line: &str| line.starts_with("MI") && line.len() >= 64 && !line.contains(' ');
+    outside.flat_map(str::lines).map(str::trim).any(|line| is_first_line(line) || line.starts_with(END))
+}
+
+fn pem_lists(block: &Section) -> Vec<List> {
+    let block = match files::parse(block.rest) {
+        Ok(block) => block,
+        Err(defect) => return vec![Err(defect)],
+    };
+    let lists = der_lists(block.contents());
+    if lists.is_empty() && block.tag().ends_with("CRL") { vec![Err(INCOMPLETE)] } else { lists }
+}
+
+/// Returns the lists in DER that occur anywhere in `rest`.
+///
+/// The search skips the signed part of each list and certificate, whose times and names can resemble the start of a list.
+/// It does not skip the signature, because the length of a truncated signature covers the start of the next list.
+fn der_lists(mut rest: &[u8]) -> Vec<List> {
+    let mut lists = Vec::new();
+    while let Some(start) = rest.iter().position(|byte| *byte == SEQUENCE) {
+        let der = &rest[start..];
+        let signed_bytes = if let Ok((_, list)) = parse_x509_crl(der) {
+            let serials = list.iter_revoked_certificates().map(|it| without_leading_zeros(it.raw_serial()));
+            lists.push(Ok(serials.collect()));
+            list.tbs_cert_list.as_ref().len()
+        } else if let Ok((_, certificate)) = parse_x509_certificate(der) {
+            certificate.tbs_certificate.as_ref().len()
+        } else {
+            lists.extend(starts_like_list(der).then_some(Err(INCOMPLETE)));
+            rest = &der[1..];
+            continue;
+        };
+        rest = &enter_sequence(der).unwrap_or(der)[signed_bytes..];
+    }
+    lists
+}
+
+/// Checks for the first fields of a `CertificateList` (RFC 5280, section 5.1): two nested sequences, an optional version,
+/// and a sequence that starts with the object identifier of the signature algorithm.
+fn starts_like_list(der: &[u8]) -> bool {
+    let fields = enter_sequence(der).and_then(enter_sequence);
+    let algorithm = fields.map(|fields| if let [2, 1, _version, rest @ ..] = fields { rest } else { fields });
+    matches!(algorithm.and_then(enter_sequence), Some([6, ..=16, ..]))
+}
+
+/// Returns what follows the header of a sequence, even if the sequence is truncated.
+fn enter_sequence(der: &[u8]) -> Option<&[u8]> {
+    (der.first() == Some(&SEQUENCE)).then(|| Header::from_der(der).ok())?.map(|(content, _)| content)
+}

@@ -1,0 +1,176 @@
+//! Tests revocation files: no list in them may be skipped, whatever surrounds it and whatever else is damaged.
+
+use std::fs;
+
+use super::common_usage::{openssl, startup_error};
+use super::{authority, client_tls, get, with_tls};
+use crate::support::certificates::{Authority, CertificateOptions};
+use crate::support::server::{Server, decklog_program};
+use crate::support::until::until;
+
+/// Returns a list in DER.
+fn revoking(authority: &Authority, serials: &[u64]) -> Vec<u8> {
+    authority.revoke(serials);
+    fs::read(authority.file("crl.der")).expect("the file exists")
+}
+
+#[test]
+fn a_malformed_revocation_list_is_refused() {
+    let (_dir, authority) = authority();
+    let der = revoking(&authority, &[2]);
+    let good = openssl(&authority.file(""), "crl -inform DER -in crl.der");
+    let labelled = format!("list: {}", &good[..100]);
+    let bare: String = good.lines().filter(|line| !line.starts_with('-')).collect();
+    let (json, commented) = (format!("{good:?}"), format!("#{}", good.replace('\n', "\n#")));
+    let without_line = |number| {
+        let lines = good.split_inclusive('\n').enumerate().filter(|(index, _)| *index != number);
+        lines.map(|(_, line)| line).collect::<String>()
+    };
+    let flag = format!("--client-crl-file={}", authority.file("crl.pem"));
+    let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
+    let (unterminated, good) = (good.trim_end().as_bytes(), good.as_bytes());
+    for (parts, why) in [
+        ([good, &good[..100]], "a PEM block is truncated"),
+        ([&good[..100], good], "a PEM block is truncated"),
+        ([unterminated, &good[..100]], "a PEM block is truncated"),
+        ([good, &good[20..]], "has no BEGIN line"),
+        ([good, bare.as_bytes()], "has no BEGIN line"),
+        ([good, json.as_bytes()], "a PEM block is truncated"),
+        ([commented.as_bytes(), b""], "are all commented out"),
+        ([good, labelled.as_bytes()], "a PEM block is truncated"),
+        ([good, without_line(1).as_bytes()], "a revocation list is truncated"),
+        ([good, without_line(2).as_bytes()], "a revocation list is truncated"),
+        ([good, &der[..50]], "a revocation list is truncated"),
+        ([&der, &der[..50]], "a revocation list is truncated"),
+        ([&der[..50], &der], "a revocation list is truncated"),
+        ([&der[..50], b""], "a revocation list is truncated"),
+        ([b"# none\n", b""], "contains no revocation list"),
+    ] {
+        fs::write(authority.file("crl.pem"), parts.concat()).expect("written");
+        let refused = startup_error(&with_tls(decklog_program(), &authority, &[&flag, &trust]).0);
+        assert!(refused.contains(why), "{why}: {refused}");
+    }
+}
+
+#[tokio::test]
+async fn every_revocation_list_in_a_file_applies() {
+    let (_dir, authority) = authority();
+    let list = |serials: &[u64]| {
+        (revoking(&authority, serials), openssl(&authority.file(""), "crl -inform DER -in crl.der -text"))
+    };
+    let ((empty_der, empty), (der, text)) = (list(&[]), list(&[2]));
+    let block = &text[text.find("-----BEGIN").expect("a block")..];
+    let flag = format!("--client-crl-file={}", authority.file("lists"));
+    let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
+    openssl(&authority.file(""), "x509 -in ca.crt -outform DER -out ca.der");
+    let bundle = openssl(&authority.file(""), "crl2pkcs7 -inform DER -in crl.der");
+    let ca = fs::read(authority.file("ca.der")).expect("the file exists");
+    let prefixed =
+        |prefix: &str, text: &str| text.lines().flat_map(|line| [prefix, line, "\n"]).collect::<String>();
+    let utf16 = |text: &str| -> Vec<u8> {
+        format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect()
+    };
+    for (content, is_accepted) in [
+        ((prefixed("# ", &text) + &empty).into_bytes(), true),
+        ((prefixed("# ", &empty) + &text).into_bytes(), false),
+        ((prefixed("  ", &text) + &empty).into_bytes(), false),
+        ((text.replace("X509 CRL", "CRL") + &empty).into_bytes(), false),
+        ([utf16(&empty), text.clone().into_bytes()].concat(), false),
+        ([empty.clone().into_bytes(), utf16(&text)].concat(), false),
+        (empty.repeat(2).into_bytes(), true),
+        (format!("{empty}{text}").into_bytes(), false),
+        (format!("{}{block}", empty.trim_end()).into_bytes(), false),
+        (format!("{}-----Issuing CRL-----\nlist: {block}\x1a", prefixed("; ", &empty)).into_bytes(), false),
+        (utf16(&format!("список\n{text}")), false),
+        (utf16(&format!("# 退職のため失効\n{text}")), false),
+        (format!("{}{}{text}", prefixed("> ", &empty), prefixed("//", &empty)).into_bytes(), false),
+        ([&empty_der[..empty_der.len() - 10], &der].concat(), false),
+        ([&der[..], &ca].concat(), false),
+        ((text.replace("X509 CRL", "CERTIFICATE") + &empty).into_bytes(), false),
+        (format!("{empty}{bundle}").into_bytes(), false),
+        ([empty.as_bytes(), &der].concat(), false),
+        ([&empty_der, block.as_bytes()].concat(), false),
+        ([empty_der, der, vec![0; 9]].concat(), false),
+    ] {
+        fs::write(authority.file("lists"), content).expect("written");
+        let (launch, url) = with_tls(decklog_program(), &authority, &[&flag, &trust]);
+        let _server = Server::launch(launch).await;
+        assert_eq!(get(&url, &client_tls(&authority, "client")).await.is_ok(), is_accepted);
+    }
+}
+
+/// The digit 0 is also the tag of a DER sequence, so a time or a name that ends with it can resemble a truncated list.
+#[tokio::test]
+async fn zeros_in_times_and_names_are_not_taken_for_damage() {
+    let (_dir, authority) = authority();
+    let dir = authority.file("");
+    let write = |name: &str, content: &[u8]| fs::write(authority.file(name), content).expect("written");
+    openssl(&dir, "req -x509 -newkey rsa:2048 -nodes -subj /CN=CA01 -keyout other.key -out other.crt");
+    openssl(&dir, "x509 -in other.crt -outform DER -out other.der");
+    write("ca.cnf", b"[ca]\ndefault_ca=a\n[a]\ndatabase=index\ndefault_md=sha256\n");
+    let flag = format!("--client-crl-file={}", authority.file("lists"));
+    let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
+    // A list without a reason code has version 1.
+    for reason in ["", ",keyCompromise"] {
+        write(
+            "index",
+            format!("R\t400101000000Z\t200101000000Z{reason}\t02\tunknown\t/CN=client\n").as_bytes(),
+        );
+        let list = openssl(&dir, "ca -config ca.cnf -gencrl -crldays 1 -cert other.crt -keyfile other.key");
+        let ca = fs::read(authority.file("other.der")).expect("the file exists");
+        write("lists", &[list.as_bytes(), &ca].concat());
+        let (launch, url) = with_tls(decklog_program(), &authority, &[&flag, &trust]);
+        let _server = Server::launch(launch).await;
+        assert!(get(&url, &client_tls(&authority, "client")).await.is_err());
+        assert!(get(&url, &client_tls(&authority, "server")).await.is_ok());
+    }
+}
+
+#[tokio::test]
+async fn damaged_files_neither_delay_nor_undo_a_revocation() {
+    let (_dir, authority) = authority();
+    let serials = [11, 12, 13];
+    for serial in serials {
+        authority.sign(&serial.to_string(), &CertificateOptions { serial, ..CertificateOptions::default() });
+    }
+    let [first, second, third] = serials.map(|serial| revoking(&authority, &[serial]));
+    let write = |name: &str, content: &[u8]| {
+        // A file that is written in place may be read while it is empty.
+        fs::write(authority.file("new"), content).expect("written");
+        fs::rename(authority.file("new"), authority.file(name)).expect("renamed");
+    };
+    write("lists", &first);
+    let flag = format!("--client-crl-file={}", authority.file("lists"));
+    let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
+    let (launch, url) = with_tls(decklog_program(), &authority, &[&flag, &trust]);
+    let server = Server::launch(launch).await;
+    let accepted = async || {
+        let mut accepted = Vec::new();
+        for serial in serials {
+            if get(&url, &client_tls(&authority, &serial.to_string())).await.is_ok() {
+                accepted.push(serial);
+            }
+        }
+        accepted
+    };
+    assert_eq!(accepted().await, [12, 13]);
+
+    write("lists", &[&first[..50], &second].concat());
+    until("the damage is logged", async || server.launch.log().contains("a revocation list is truncated"))
+        .await;
+    assert_eq!(accepted().await, [13]);
+
+    let key = fs::read(authority.file("server.key")).expect("the file exists");
+    write("server.key", b"");
+    write("lists", &third);
+    until("only the intact file applies", async || accepted().await == [11, 12]).await;
+
+    let (_other_dir, other) = super::authority();
+    write("lists", b"");
+    write("server.key", &key);
+    write("bundle", &fs::read(authority.file("ca.crt")).expect("the file exists"));
+    write("ca.crt", &fs::read(other.file("ca.crt")).expect("the file exists"));
+    let mut tls = client_tls(&authority, "11");
+    tls.cacert = Some(authority.file("bundle").into());
+    until("the CA is removed", async || get(&url, &tls).await.is_err()).await;
+}
