@@ -1,6 +1,6 @@
 //! What the binary, the tests and the benchmarks use from the library. Any release can change or remove these items.
 //!
-//! The list names items instead of whole modules, because the compiler never reports an exported item as unused.
+//! The compiler never reports an exported item as unused, so prefer exporting items to exporting their modules.
 
 pub use crate::base::ids;
 pub use crate::client_error::ClientError;
