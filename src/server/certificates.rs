@@ -37,7 +37,7 @@ pub async fn run(server_tls: ServerTls, metrics: Metrics) {
                 // Its error is therefore logged only when the next check finds no further change.
                 Ok(Ok(false)) => {
                     if let Some(error) = reload_error.take() {
-                        tracing::error!(%error, "changed certificate files cannot be used; the old ones stay in use");
+                        tracing::error!(%error, "a changed TLS file cannot be used; its previous contents stay in use");
                     }
                 }
                 Ok(Ok(true)) => {

@@ -161,11 +161,11 @@ fn blocks(
 }
 
 /// Splits a text at each `BEGIN`, so that a truncated block does not hide the next one. Returns the sections whose label
-/// `is_wanted` accepts.
+/// `is_wanted` accepts. A malformed `BEGIN` line has an empty label.
 pub(super) fn sections(text: &str, is_wanted: fn(&str) -> bool) -> Vec<Section<'_>> {
     let prefixes = text.split(BEGIN).filter_map(|before| before.rsplit(['\r', '\n']).next());
     let all = prefixes.zip(text.split(BEGIN).skip(1)).map(|(prefix, rest)| Section { prefix, rest });
-    all.filter(|section| label(section.rest).is_some_and(is_wanted)).collect()
+    all.filter(|section| is_wanted(label(section.rest).unwrap_or_default())).collect()
 }
 
 /// Returns a block's label, given the text after `BEGIN`.

@@ -44,20 +44,25 @@ impl Revocations {
         Ok(())
     }
 
-    /// Replaces the serial numbers with those in a file. A damaged file can only add serial numbers: its intact lists
-    /// apply, and the previous ones stay revoked, because a damaged list may have held them.
+    /// Adds the serial numbers of the intact lists in a file. It never removes one, because a file that has lost a list
+    /// or has been replaced by an older copy looks intact, and would admit revoked clients again.
     ///
     /// # Errors
     /// If the file cannot be read, has no list, or has a damaged one.
-    pub fn update(&self, file: &NamedFile) -> Result<(), Error> {
+    pub fn add(&self, file: &NamedFile) -> Result<(), Error> {
         let lists = read(file)?;
         let defect = lists.iter().find_map(|list| list.as_ref().err().copied());
-        let mut serials: BTreeSet<_> = lists.into_iter().flatten().flatten().collect();
-        if defect.is_some() {
-            serials.extend(self.0.load().iter().cloned());
+        let listed: BTreeSet<_> = lists.into_iter().flatten().flatten().collect();
+        let revoked = &listed | &**self.0.load();
+        let unlisted = revoked.len() - listed.len();
+        self.0.store(Arc::new(revoked));
+        if let Some(defect) = defect {
+            return Err(files::damaged(file, defect));
         }
-        self.0.store(Arc::new(serials));
-        defect.map_or(Ok(()), |defect| Err(files::damaged(file, defect)))
+        if unlisted > 0 {
+            tracing::info!(%file, unlisted, "certificates that are no longer listed stay revoked until a restart");
+        }
+        Ok(())
     }
 }
 

@@ -122,7 +122,7 @@ async fn keep_reloading(reload: impl Fn() -> Result<bool, Error> + Clone + Send 
             Ok(false) => {}
             Ok(true) => tracing::info!("changed certificate files are in use"),
             Err(error) => {
-                tracing::warn!(%error, "changed certificate files cannot be used; the old ones stay in use")
+                tracing::warn!(%error, "a changed TLS file cannot be used; its previous contents stay in use")
             }
         }
     }

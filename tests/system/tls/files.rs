@@ -9,7 +9,7 @@ use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
-const REJECTED: &str = "changed certificate files cannot be used";
+const REJECTED: &str = "a changed TLS file cannot be used";
 
 /// Kubernetes renews the certificates of its members in place once a year. etcd does not notice a new CA.
 #[tokio::test]

@@ -40,6 +40,7 @@ fn a_malformed_revocation_list_is_refused() {
         ([good, labelled.as_bytes()], "a PEM block is truncated"),
         ([good, without_line(1).as_bytes()], "a revocation list is truncated"),
         ([good, without_line(2).as_bytes()], "a revocation list is truncated"),
+        ([good, &good[..14]], "a PEM block is truncated"),
         ([good, &der[..50]], "a revocation list is truncated"),
         ([&der, &der[..50]], "a revocation list is truncated"),
         ([&der[..50], &der], "a revocation list is truncated"),
@@ -129,11 +130,11 @@ async fn zeros_in_times_and_names_are_not_taken_for_damage() {
 #[tokio::test]
 async fn damaged_files_neither_delay_nor_undo_a_revocation() {
     let (_dir, authority) = authority();
-    let serials = [11, 12, 13];
+    let serials = [11, 12, 13, 14];
     for serial in serials {
         authority.sign(&serial.to_string(), &CertificateOptions { serial, ..CertificateOptions::default() });
     }
-    let [first, second, third] = serials.map(|serial| revoking(&authority, &[serial]));
+    let [first, second, third, _] = serials.map(|serial| revoking(&authority, &[serial]));
     let write = |name: &str, content: &[u8]| {
         // A file that is written in place may be read while it is empty.
         fs::write(authority.file("new"), content).expect("written");
@@ -153,24 +154,27 @@ async fn damaged_files_neither_delay_nor_undo_a_revocation() {
         }
         accepted
     };
-    assert_eq!(accepted().await, [12, 13]);
+    assert_eq!(accepted().await, [12, 13, 14]);
 
     write("lists", &[&first[..50], &second].concat());
     until("the damage is logged", async || server.launch.log().contains("a revocation list is truncated"))
         .await;
-    assert_eq!(accepted().await, [13]);
+    assert_eq!(accepted().await, [13, 14]);
 
     let key = fs::read(authority.file("server.key")).expect("the file exists");
     write("server.key", b"");
     write("lists", &third);
-    until("only the intact file applies", async || accepted().await == [11, 12]).await;
+    until("the third list applies", async || !accepted().await.contains(&13)).await;
+    assert_eq!(accepted().await, [14]);
+    until("the remedy is logged", async || server.launch.log().contains("stay revoked until a restart"))
+        .await;
 
     let (_other_dir, other) = super::authority();
     write("lists", b"");
     write("server.key", &key);
     write("bundle", &fs::read(authority.file("ca.crt")).expect("the file exists"));
     write("ca.crt", &fs::read(other.file("ca.crt")).expect("the file exists"));
-    let mut tls = client_tls(&authority, "11");
+    let mut tls = client_tls(&authority, "14");
     tls.cacert = Some(authority.file("bundle").into());
     until("the CA is removed", async || get(&url, &tls).await.is_err()).await;
 }
