@@ -15,6 +15,8 @@ use super::files::{self, BEGIN, Error, SEQUENCE, Section};
 use crate::config::NamedFile;
 
 const END: &str = "-----END ";
+/// The object identifier of PKCS #7 signed data, in DER.
+const SIGNED_DATA: &[u8] = b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x07\x02";
 const NO_BEGIN: &str = "base64 data has no BEGIN line; copy the file again, or convert the list to PEM";
 const INCOMPLETE: &str = "a revocation list is truncated or malformed; copy the file again";
 
@@ -87,7 +89,9 @@ fn read(file: &NamedFile) -> Result<Vec<List>, Error> {
 /// the escaped line break of a JSON string, which is not a comment.
 fn is_commented_out(block: &Section) -> bool {
     let data = block.rest.split_once("-----").map_or("", |(_label, data)| data);
-    !block.prefix.trim().is_empty() && !data.trim_start().starts_with(['M', '\\'])
+    let prefix = block.prefix.trim();
+    // `cat` puts a block on the `END` line of the previous one if that has no final newline.
+    !prefix.is_empty() && !prefix.starts_with(END) && !data.trim_start().starts_with(['M', '\\'])
 }
 
 /// Checks for the first or last line of a list that has no `BEGIN` line, such as the output of `cfssl gencrl`.
@@ -122,7 +126,7 @@ fn der_lists(mut rest: &[u8]) -> Vec<List> {
         } else if let Ok((_, certificate)) = parse_x509_certificate(der) {
             certificate.tbs_certificate.as_ref().len()
         } else {
-            lists.extend(starts_like_list(der).then_some(Err(INCOMPLETE)));
+            lists.extend((starts_like_list(der) || is_truncated_bundle(der)).then_some(Err(INCOMPLETE)));
             rest = &der[1..];
             continue;
         };
@@ -137,6 +141,14 @@ fn starts_like_list(der: &[u8]) -> bool {
     let fields = enter_sequence(der).and_then(enter_sequence);
     let algorithm = fields.map(|fields| if let [2, 1, _version, rest @ ..] = fields { rest } else { fields });
     matches!(algorithm.and_then(enter_sequence), Some([6, ..=16, ..]))
+}
+
+/// Checks for a PKCS #7 bundle that is shorter than its header says. Its lists come last, so they may be gone entirely.
+fn is_truncated_bundle(der: &[u8]) -> bool {
+    Header::from_der(der).is_ok_and(|(content, header)| {
+        content.starts_with(SIGNED_DATA)
+            && header.length().definite().is_ok_and(|bytes| bytes > content.len())
+    })
 }
 
 /// Returns what follows the header of a sequence, even if the sequence is truncated.

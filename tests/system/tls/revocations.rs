@@ -22,6 +22,11 @@ fn a_malformed_revocation_list_is_refused() {
     let labelled = format!("list: {}", &good[..100]);
     let bare: String = good.lines().filter(|line| !line.starts_with('-')).collect();
     let (json, commented) = (format!("{good:?}"), format!("#{}", good.replace('\n', "\n#")));
+    openssl(
+        &authority.file(""),
+        "crl2pkcs7 -inform DER -in crl.der -certfile ca.crt -outform DER -out bundle",
+    );
+    let bundle = fs::read(authority.file("bundle")).expect("the file exists");
     let without_line = |number| {
         let lines = good.split_inclusive('\n').enumerate().filter(|(index, _)| *index != number);
         lines.map(|(_, line)| line).collect::<String>()
@@ -41,6 +46,8 @@ fn a_malformed_revocation_list_is_refused() {
         ([good, without_line(1).as_bytes()], "a revocation list is truncated"),
         ([good, without_line(2).as_bytes()], "a revocation list is truncated"),
         ([good, &good[..14]], "a PEM block is truncated"),
+        ([unterminated, without_line(1).as_bytes()], "a revocation list is truncated"),
+        ([good, &bundle[..200]], "a revocation list is truncated"),
         ([good, &der[..50]], "a revocation list is truncated"),
         ([&der, &der[..50]], "a revocation list is truncated"),
         ([&der[..50], &der], "a revocation list is truncated"),
