@@ -4,6 +4,7 @@
 
 mod codec;
 pub(crate) mod etcd_raft;
+pub(crate) mod json;
 mod mapping;
 mod outgoing_message;
 mod pair_fields;

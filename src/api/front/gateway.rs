@@ -20,7 +20,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use prost_reflect::{DescriptorPool, MethodDescriptor};
+use prost_reflect::MethodDescriptor;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
@@ -28,7 +28,7 @@ use super::body::{RequestSource, ResponseBody};
 use super::hang_up::ClientInput;
 use super::http::path;
 use crate::base::budget::{Account, Lane};
-use crate::wire::DESCRIPTORS;
+use crate::wire::json::{MessageType, POOL};
 use requests::{Input, JsonRequests};
 use responses::{JsonLines, JsonResponses};
 
@@ -45,9 +45,8 @@ const WAITING_METHODS: [&str; 5] = ["Lock", "Campaign", "Observe", "Watch", "Mov
 
 /// Maps each gateway path, without its version prefix, to its gRPC method.
 static METHODS: LazyLock<HashMap<&'static str, MethodDescriptor>> = LazyLock::new(|| {
-    let pool = DescriptorPool::decode(DESCRIPTORS).expect("descriptors come from the build");
     let method = |(path, service, name): &(&'static str, &str, &str)| {
-        let service = pool.get_service_by_name(service)?;
+        let service = POOL.get_service_by_name(service)?;
         let method = service.methods().find(|method| method.name() == *name)?;
         Some((*path, method))
     };
@@ -136,7 +135,7 @@ impl Gateway {
             return Err(Status::from_header_map(&parts.headers).unwrap_or_else(|| Status::unknown("")));
         }
         let lane = if method.is_server_streaming() { Lane::Events } else { Lane::Responses };
-        let mut responses = JsonResponses::new(body, method.output(), account.permit(lane));
+        let mut responses = JsonResponses::new(body, MessageType::of(&method.output()), account.permit(lane));
         if !method.is_server_streaming() && responses.is_long().await? {
             return Ok(ok_response(ResponseBody::Stream(responses.into_chunks())));
         }

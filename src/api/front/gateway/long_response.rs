@@ -1,15 +1,17 @@
 //! Converts a long response message to JSON as its bytes arrive, so that the whole message is never in memory.
 //!
-//! Each run of short fields is converted as a message of its own, and the resulting texts are joined. A long field that
-//! is itself a message is converted recursively. The elements of a repeated field must be adjacent, as they are in this
-//! server's encoding.
+//! A field is converted once all its bytes have arrived, except that a long field which is itself a message is converted
+//! recursively.
 
 use bytes::{Buf, BytesMut};
 use prost::encoding::{WireType, decode_key, decode_varint};
-use prost_reflect::{Kind, MessageDescriptor};
 use tonic::Status;
 
-use super::responses::{SHORT_BYTES, json};
+use super::responses::SHORT_BYTES;
+use crate::wire::json::{Dialect, MessageType, ObjectWriter};
+
+/// The capacity of a chunk of JSON. A chunk ends with the field that takes it past `SHORT_BYTES`.
+const CHUNK_CAPACITY_BYTES: usize = SHORT_BYTES + (8 << 10);
 
 /// Incrementally converts one long response message to JSON.
 pub struct LongResponse {
@@ -19,13 +21,10 @@ pub struct LongResponse {
 }
 
 struct OpenMessage {
-    descriptor: MessageDescriptor,
+    object: ObjectWriter,
     /// The number of this message's bytes that are still to be converted, excluding those of a nested message in
     /// progress.
     remaining: usize,
-    /// The number of the last converted field, and whether it is repeated. If it is, its JSON array has not been closed
-    /// yet.
-    last_field: Option<(u32, bool)>,
 }
 
 /// The header of an encoded protobuf field: its key, and its length if it has one. A varint value counts as part of the
@@ -57,11 +56,10 @@ impl FieldHead {
 }
 
 impl LongResponse {
-    pub fn new(descriptor: MessageDescriptor, length: usize) -> Self {
-        Self {
-            open: vec![OpenMessage { descriptor, remaining: length, last_field: None }],
-            text: b"{".to_vec(),
-        }
+    pub fn new(kind: &'static MessageType, length: usize) -> Self {
+        let mut text = Vec::new();
+        let object = ObjectWriter::open(kind, Dialect::Protobuf, &mut text);
+        Self { open: vec![OpenMessage { object, remaining: length }], text }
     }
 
     /// Consumes bytes from the front of `buffer`, and returns the next chunk of JSON. The chunk is empty if more input
@@ -70,95 +68,48 @@ impl LongResponse {
     /// # Errors
     /// If the bytes are not a valid message of the expected type.
     pub fn convert(&mut self, buffer: &mut BytesMut) -> Result<Vec<u8>, Status> {
+        self.text.reserve(CHUNK_CAPACITY_BYTES.min(2 * buffer.len()));
         while self.text.len() < SHORT_BYTES && self.step(buffer)? {}
         Ok(std::mem::take(&mut self.text))
     }
 
-    /// Converts one run of consecutive short protobuf fields to JSON, or opens or closes one nested message. Returns
-    /// `false` if nothing could be converted.
+    /// Converts one protobuf field to JSON, or opens or closes one nested message. Returns `false` if nothing could be
+    /// converted.
     fn step(&mut self, buffer: &mut BytesMut) -> Result<bool, Status> {
-        let Some(message) = self.open.last_mut() else { return Ok(false) };
-        if message.remaining == 0 {
-            self.text.extend_from_slice(if matches!(message.last_field, Some((_, true))) {
-                b"]}"
-            } else {
-                b"}"
-            });
-            self.open.pop();
+        if let Some(complete) = self.open.pop_if(|message| message.remaining == 0) {
+            complete.object.close(&mut self.text);
             return Ok(true);
         }
+        let Some(message) = self.open.last_mut() else { return Ok(false) };
         let available = &buffer[..buffer.len().min(message.remaining)];
         let Some(head) = FieldHead::of(available) else { return Ok(false) };
-        let field = message
-            .descriptor
-            .get_field(head.number)
-            .ok_or_else(|| Status::internal("unknown field in a response"))?;
-        if let Kind::Message(descriptor) = field.kind()
-            && head.value_bytes > SHORT_BYTES
+        if head.value_bytes > SHORT_BYTES
+            && let Some(object) = message.object.open_field(head.number, &mut self.text)
         {
-            message.begin_field(head.number, field.name(), field.is_list(), &mut self.text);
             message.remaining = message.remaining.saturating_sub(head.bytes());
             buffer.advance(head.head_bytes);
-            self.text.push(b'{');
-            self.open.push(OpenMessage { descriptor, remaining: head.value_bytes, last_field: None });
+            self.open.push(OpenMessage { object, remaining: head.value_bytes });
             return Ok(true);
         }
-        let length = length_of_run(available, &head);
-        if length == 0 {
-            return Ok(false);
-        }
-        message.remaining -= length;
-        let text = json(message.descriptor.clone(), buffer.split_to(length).freeze())?;
-        // Extract the values from `{"name":VALUE}` or `{"name":[VALUES]}`. An empty field yields `{}`, and is skipped.
-        let brackets = usize::from(field.is_list());
-        if let Some(values) = text.get(field.name().len() + 4 + brackets..text.len() - 1 - brackets) {
-            message.begin_field(head.number, field.name(), field.is_list(), &mut self.text);
-            self.text.extend_from_slice(values);
-        }
+        let Some(field) = available.get(..head.bytes()) else { return Ok(false) };
+        let written = message.object.write_fields(field, &mut self.text);
+        written.map_err(|error| Status::internal(error.to_string()))?;
+        message.remaining -= head.bytes();
+        buffer.advance(head.bytes());
         Ok(true)
     }
-}
-
-impl OpenMessage {
-    /// Writes the JSON that precedes a value: the end of the previous array, a comma and the field name, as needed.
-    fn begin_field(&mut self, number: u32, name: &str, is_list: bool, text: &mut Vec<u8>) {
-        match self.last_field.replace((number, is_list)) {
-            Some((last, true)) if last == number => return text.push(b','),
-            Some((_, true)) => text.extend_from_slice(b"],"),
-            Some((_, false)) => text.push(b','),
-            None => {}
-        }
-        text.extend_from_slice(format!("\"{name}\":{}", if is_list { "[" } else { "" }).as_bytes());
-    }
-}
-
-/// Returns the encoded length of the fields to convert in one step: the first field, plus the following complete
-/// elements of the same repeated field that fit within the size limit `SHORT_BYTES`. Returns 0 if the first field is
-/// incomplete.
-fn length_of_run(bytes: &[u8], first: &FieldHead) -> usize {
-    if first.bytes() > bytes.len() {
-        return 0;
-    }
-    let mut length = first.bytes();
-    while let Some(next) = FieldHead::of(&bytes[length..])
-        && next.number == first.number
-        && length + next.bytes() <= bytes.len().min(SHORT_BYTES)
-    {
-        length += next.bytes();
-    }
-    length
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
     use prost::Message;
-    use prost_reflect::DescriptorPool;
 
+    use super::super::responses::json;
     use super::*;
+    use crate::wire::KeyValue;
     use crate::wire::etcdserverpb::response_op::Response;
     use crate::wire::etcdserverpb::{RangeResponse, ResponseHeader, ResponseOp, TxnResponse};
-    use crate::wire::{DESCRIPTORS, KeyValue};
 
     fn txn() -> impl Strategy<Value = TxnResponse> {
         let pair = prop_oneof![0usize..50, SHORT_BYTES / 2..SHORT_BYTES + 99].prop_map(|length| {
@@ -177,17 +128,16 @@ mod tests {
 
         #[test]
         fn chunked_conversion_matches_whole_conversion(txn in txn(), chunk_len in prop_oneof![1usize..9, 1000usize..200_000]) {
-            let pool = DescriptorPool::decode(DESCRIPTORS).expect("descriptors come from the build");
-            let descriptor = pool.get_message_by_name("etcdserverpb.TxnResponse").expect("message type exists");
+            let kind = MessageType::named("TxnResponse");
             let encoded = txn.encode_to_vec();
-            let (mut converter, mut buffer, mut text) = (LongResponse::new(descriptor.clone(), encoded.len()), BytesMut::new(), Vec::new());
+            let (mut converter, mut buffer, mut text) = (LongResponse::new(kind, encoded.len()), BytesMut::new(), Vec::new());
             for bytes in encoded.chunks(chunk_len).chain([&[][..]]) {
                 buffer.extend_from_slice(bytes);
                 while let Some(more) = Some(converter.convert(&mut buffer)?).filter(|more| !more.is_empty()) {
                     text.extend(more);
                 }
             }
-            prop_assert!(text == json(descriptor, encoded.into())?);
+            prop_assert!(text == json(kind, &encoded)?);
         }
     }
 }

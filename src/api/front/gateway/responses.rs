@@ -8,8 +8,6 @@ use bytes::{Buf, Bytes, BytesMut};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
 use http_body::Body;
-use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
-use serde_json::Serializer;
 use tonic::{Code, Status};
 
 use super::long_response::LongResponse;
@@ -18,6 +16,7 @@ use crate::api::front::body::ResponseBody;
 use crate::api::front::hang_up::ClientInput;
 use crate::base::budget::Permit;
 use crate::wire::PREFIX_BYTES;
+use crate::wire::json::{Dialect, MessageType, ObjectWriter};
 
 /// The size up to which the gateway converts a message in one step on the connection's thread. Longer requests are
 /// converted on a blocking thread, and longer unary responses in chunks.
@@ -28,12 +27,12 @@ pub struct JsonResponses {
     buffer: BytesMut,
     /// Covers `buffer`, because the call releases the memory of a response once it has been copied there.
     permit: Permit,
-    descriptor: MessageDescriptor,
+    kind: &'static MessageType,
 }
 
 impl JsonResponses {
-    pub fn new(body: ResponseBody, descriptor: MessageDescriptor, permit: Permit) -> Self {
-        Self { body, buffer: BytesMut::new(), permit, descriptor }
+    pub fn new(body: ResponseBody, kind: &'static MessageType, permit: Permit) -> Self {
+        Self { body, buffer: BytesMut::new(), permit, kind }
     }
 
     /// Returns the next response message as JSON.
@@ -42,7 +41,7 @@ impl JsonResponses {
     /// The call's final status once there are no more messages. The status may be `Ok`.
     pub async fn next(&mut self) -> Result<Vec<u8>, Status> {
         let message = poll_fn(|context| self.poll_next(context)).await?;
-        json(self.descriptor.clone(), message)
+        json(self.kind, &message)
     }
 
     /// Checks whether the first response message is so long that it must be converted to JSON in chunks.
@@ -64,7 +63,7 @@ impl JsonResponses {
     /// Returns a long response as a stream of JSON chunks, which are converted while it is being sent. If an error
     /// occurs, the stream ends and the JSON is incomplete.
     pub fn into_chunks(mut self) -> BoxStream<'static, Bytes> {
-        let mut converter = LongResponse::new(self.descriptor.clone(), self.next_length().unwrap_or(0));
+        let mut converter = LongResponse::new(self.kind, self.next_length().unwrap_or(0));
         self.buffer.advance(PREFIX_BYTES);
         let chunks = stream::poll_fn(move |context| {
             loop {
@@ -135,13 +134,12 @@ impl JsonResponses {
 
 /// Converts an encoded protobuf message to JSON. Fields keep their names from the `.proto` files, and empty fields are
 /// omitted.
-pub(super) fn json(descriptor: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
-    let internal_error = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
-    let message = DynamicMessage::decode(descriptor, message).map_err(|error| internal_error(&error))?;
-    let mut text = Vec::new();
-    let options = SerializeOptions::new().use_proto_field_name(true);
-    let written = message.serialize_with_options(&mut Serializer::new(&mut text), &options);
-    written.map_err(|error| internal_error(&error))?;
+pub(super) fn json(kind: &'static MessageType, message: &[u8]) -> Result<Vec<u8>, Status> {
+    // base64 makes bytes a third longer, and the names of a header and a pair take about 200 bytes.
+    let mut text = Vec::with_capacity(message.len() / 3 * 4 + 256);
+    let mut object = ObjectWriter::open(kind, Dialect::Protobuf, &mut text);
+    object.write_fields(message, &mut text).map_err(|error| Status::internal(error.to_string()))?;
+    object.close(&mut text);
     Ok(text)
 }
 
@@ -164,8 +162,9 @@ impl JsonLines {
         let next = match (self.first.take(), &mut self.responses) {
             (Some(first), _) => Ok(first),
             (None, Some(_)) if has_hung_up => Err(Status::ok("")),
-            (None, Some(responses)) => ready!(responses.poll_next(context))
-                .and_then(|message| json(responses.descriptor.clone(), message)),
+            (None, Some(responses)) => {
+                ready!(responses.poll_next(context)).and_then(|message| json(responses.kind, &message))
+            }
             (None, None) => return Poll::Ready(None),
         };
         let line = match next {
@@ -196,9 +195,8 @@ mod tests {
             stream::iter([framed.into()]),
             stream::pending(),
         )));
-        let descriptor = prost_reflect::DescriptorPool::global().get_message_by_name("google.protobuf.Empty");
         let permit = Account::internal().permit(Lane::Events);
-        let mut responses = JsonResponses::new(body, descriptor.expect("a well-known type"), permit);
+        let mut responses = JsonResponses::new(body, MessageType::named("WatchResponse"), permit);
         let context = &mut Context::from_waker(Waker::noop());
         let Poll::Ready(Ok(message)) = responses.poll_next(context) else {
             panic!("the message is complete")
