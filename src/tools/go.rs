@@ -23,9 +23,15 @@ const ESCAPES: [(u8, u8); 9] = [
 
 /// Quotes bytes like Go's `%q` format verb.
 pub(crate) fn quote(bytes: impl AsRef<[u8]>) -> String {
-    let mut text = String::from('"');
+    let mut text = String::with_capacity(bytes.as_ref().len() + 2);
+    text.push('"');
     for chunk in bytes.as_ref().utf8_chunks() {
         for character in chunk.valid().chars() {
+            // Most characters are printable ASCII, which needs no search for an escape.
+            if matches!(character, ' '..='~') && !matches!(character, '"' | '\\') {
+                text.push(character);
+                continue;
+            }
             let escape = ESCAPES.iter().find(|(byte, _)| char::from(*byte) == character);
             let written = match (escape, u32::from(character)) {
                 (Some((_, escape)), _) => write!(text, "\\{}", char::from(*escape)),
@@ -36,7 +42,9 @@ pub(crate) fn quote(bytes: impl AsRef<[u8]>) -> String {
             };
             written.expect("a string takes any text");
         }
-        text.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
+        for byte in chunk.invalid() {
+            write!(text, "\\x{byte:02x}").expect("a string takes any text");
+        }
     }
     text + "\""
 }

@@ -1,5 +1,6 @@
 //! The RPCs that the command-line tools make, each with its path, its response type, and whether it is safe to retry.
 
+use bytes::Bytes;
 use prost::Message;
 
 use crate::wire::{console, etcdserverpb as pb, moving, size, usage};
@@ -25,6 +26,13 @@ pub(crate) trait StreamedCall: Message + 'static {
 pub(crate) trait NamedMessage: Message {
     /// The message's Rust name, whose capitalization may differ from the name in `proto/`.
     const NAME: &str;
+}
+
+/// A `RangeStreamResponse` whose range response stays encoded, so that its pairs need not be copied.
+#[derive(Message)]
+pub(crate) struct RangeChunk {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(crate) range_response: Bytes,
 }
 
 const READ: bool = true;
@@ -87,7 +95,7 @@ calls! {
 }
 
 impl StreamedCall for pb::RangeRequest {
-    type Response = pb::RangeStreamResponse;
+    type Response = RangeChunk;
     const PATH: &str = "/etcdserverpb.KV/RangeStream";
 }
 

@@ -9,7 +9,7 @@ use futures_util::stream::{self, Stream, StreamExt};
 
 use super::failure::{BAD_FEATURE, CtlResult, Exit, FAILED, INVALID_INPUT};
 use super::keys::prefix_range;
-use super::printer::print;
+use super::output::print;
 use super::{Context, input};
 use crate::net::HttpConnection;
 use crate::net::client::EtcdClient;

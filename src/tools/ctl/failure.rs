@@ -9,6 +9,7 @@ use tonic::{Code, Status};
 use crate::client_error::ClientError;
 use crate::net::client::{DEADLINE_EXCEEDED, Error};
 use crate::tools::terminal;
+use crate::wire::json;
 
 pub(super) const FAILED: u8 = 1;
 pub(super) const BAD_CONNECTION: u8 = 2;
@@ -110,6 +111,12 @@ impl From<Error> for Exit {
 
 impl From<prost::DecodeError> for Exit {
     fn from(error: prost::DecodeError) -> Self {
+        json::Error::from(error).into()
+    }
+}
+
+impl From<json::Error> for Exit {
+    fn from(error: json::Error) -> Self {
         Self::new(FAILED, format!("the server sent an invalid response: {error}"))
     }
 }

@@ -1,36 +1,35 @@
 //! The `fields` output format, which prints one `"Name" : value` line per field.
 
 use std::fmt::Display;
+use std::io::Write;
 
-use prost::DecodeError;
-
-use super::failure::CtlResult;
+use super::output::Output;
 use crate::tools::go;
 use crate::wire::EncodedKeyValue;
 use crate::wire::etcdserverpb::ResponseHeader;
 
 pub(super) struct FieldLines {
-    text: String,
+    output: Output,
     hex: bool,
-    invalid: Option<DecodeError>,
 }
 
 impl FieldLines {
     pub(super) fn new(hex: bool) -> Self {
-        Self { text: String::new(), hex, invalid: None }
+        Self { output: Output::default(), hex }
     }
 
-    pub(super) fn finish(self) -> CtlResult<Vec<u8>> {
-        self.invalid.map_or(Ok(self.text.into_bytes()), |error| Err(error.into()))
+    pub(super) fn finish(self) -> Output {
+        self.output
     }
 
-    pub(super) fn raw(&mut self, line: &str) -> &mut Self {
-        self.text.extend([line, "\n"]);
+    pub(super) fn raw(&mut self, line: impl Display) -> &mut Self {
+        writeln!(self.output.bytes, "{line}").expect("writing to memory cannot fail");
+        self.output.print_if_full();
         self
     }
 
     pub(super) fn plain(&mut self, name: &str, value: impl Display) -> &mut Self {
-        self.raw(&format!("\"{name}\" : {value}"))
+        self.raw(format_args!("\"{name}\" : {value}"))
     }
 
     pub(super) fn quoted(&mut self, name: &str, value: impl AsRef<[u8]>) -> &mut Self {
@@ -61,15 +60,17 @@ impl FieldLines {
         prefix: &str,
         pairs: impl IntoIterator<Item = &'a EncodedKeyValue>,
     ) -> &mut Self {
-        let name = |name: &str| format!("{prefix}{name}");
+        let [key, created, modified, version, value, lease] =
+            ["Key", "CreateRevision", "ModRevision", "Version", "Value", "Lease"]
+                .map(|name| [prefix, name].concat());
         for pair in pairs {
             match pair.decode() {
                 Ok(pair) => {
-                    self.quoted(&name("Key"), &pair.key).plain(&name("CreateRevision"), pair.create_revision);
-                    self.plain(&name("ModRevision"), pair.mod_revision).plain(&name("Version"), pair.version);
-                    self.quoted(&name("Value"), &pair.value).lease(&name("Lease"), pair.lease);
+                    self.quoted(&key, &pair.key).plain(&created, pair.create_revision);
+                    self.plain(&modified, pair.mod_revision).plain(&version, pair.version);
+                    self.quoted(&value, &pair.value).lease(&lease, pair.lease);
                 }
-                Err(error) => self.invalid = Some(error),
+                Err(error) => self.output.fail(error.into()),
             }
         }
         self

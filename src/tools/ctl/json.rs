@@ -1,126 +1,106 @@
 //! The `json` output format. It follows Go's encoding of etcd's structs, not protobuf's JSON mapping: numbers are not
 //! quoted, and enums are numbers.
 
-use std::sync::LazyLock;
+use serde::Serialize;
 
-use base64::prelude::{BASE64_STANDARD, Engine};
-use prost::DecodeError;
-use prost_reflect::{DescriptorPool, DynamicMessage, Value};
-use serde::{Serialize, Serializer};
-
-use super::failure::{CtlResult, ExitWith, FAILED};
+use super::output::Output;
 use crate::net::client::NamedMessage;
-use crate::wire::DESCRIPTORS;
+use crate::wire::json::{self, Dialect, MessageType, ObjectWriter};
 
-static POOL: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("the build has made the descriptors"));
-
-/// A JSON value whose objects preserve the order of their fields.
-pub(super) enum GoJson {
-    Plain(serde_json::Value),
-    List(Vec<GoJson>),
-    Object(Vec<(String, GoJson)>),
-    Invalid(DecodeError),
-}
-
-pub(super) fn plain(value: impl Into<serde_json::Value>) -> GoJson {
-    GoJson::Plain(value.into())
-}
-
-pub(super) fn bytes(bytes: &[u8]) -> GoJson {
-    plain(BASE64_STANDARD.encode(bytes))
-}
-
-/// Returns a JSON list, or `null` if there are no items, as Go prints a nil slice.
-pub(super) fn list_or_null(items: impl Iterator<Item = GoJson>) -> GoJson {
-    let items: Vec<_> = items.collect();
-    if items.is_empty() { GoJson::Plain(serde_json::Value::Null) } else { GoJson::List(items) }
-}
-
-pub(super) fn object<const N: usize>(fields: [(&str, GoJson); N]) -> GoJson {
-    GoJson::Object(Vec::new()).with(fields)
-}
-
-/// Converts a protobuf message to JSON, omitting the fields that have their default value.
-pub(super) fn message<M: NamedMessage>(message: &M) -> GoJson {
-    encoded(M::NAME, &message.encode_to_vec())
-}
-
-pub(super) fn encoded(name: &str, bytes: &[u8]) -> GoJson {
-    let descriptor = POOL.all_messages().find(|found| {
-        matches!(found.package_name(), "etcdserverpb" | "mvccpb") && found.name().eq_ignore_ascii_case(name)
-    });
-    let decoded = DynamicMessage::decode(descriptor.expect("proto/ has each message that is printed"), bytes);
-    decoded.map_or_else(GoJson::Invalid, |decoded| from_message(&decoded))
-}
-
-fn from_message(message: &DynamicMessage) -> GoJson {
-    let fields = message.fields().map(|(field, value)| match field.containing_oneof() {
-        // The only `oneof` in any response is the result of a transaction's operation, which Go names `Response`.
-        Some(_) => ("Response".to_owned(), object([(field.name(), from_value(value))])),
-        None => (field.name().to_owned(), from_value(value)),
-    });
-    GoJson::Object(fields.collect())
-}
-
-fn from_value(value: &Value) -> GoJson {
-    match value {
-        Value::Bool(value) => plain(*value),
-        Value::I32(number) | Value::EnumNumber(number) => plain(*number),
-        Value::I64(number) => plain(*number),
-        Value::U32(number) => plain(*number),
-        Value::U64(number) => plain(*number),
-        Value::String(text) => plain(text.as_str()),
-        Value::Bytes(value) => bytes(value),
-        Value::Message(message) => from_message(message),
-        Value::List(items) => GoJson::List(items.iter().map(from_value).collect()),
-        Value::F32(_) | Value::F64(_) | Value::Map(_) => unreachable!("etcd's API has no such field"),
-    }
+/// Writes one line of JSON, value by value.
+#[derive(Default)]
+pub(super) struct GoJson {
+    output: Output,
+    /// Whether the next value or name follows another value of the same list or object.
+    needs_comma: bool,
 }
 
 impl GoJson {
-    /// Appends fields to an object.
-    pub(super) fn with<'a>(mut self, more: impl IntoIterator<Item = (&'a str, Self)>) -> Self {
-        if let Self::Object(fields) = &mut self {
-            fields.extend(more.into_iter().map(|(name, value)| (name.to_owned(), value)));
-        }
+    pub(super) fn finish(mut self) -> Output {
+        self.output.bytes.push(b'\n');
+        self.output
+    }
+
+    /// Writes the name of an object's field. Its value must follow.
+    pub(super) fn name(&mut self, name: &str) -> &mut Self {
+        self.plain(name).output.bytes.push(b':');
+        self.needs_comma = false;
         self
     }
 
-    /// Converts all member and cluster IDs to hexadecimal strings.
-    pub(super) fn with_hex_ids(self) -> Self {
-        let field = |(name, value): (String, Self)| match (name.as_str(), value) {
-            ("ID" | "cluster_id" | "member_id", Self::Plain(id)) => {
-                (name, plain(format!("{:x}", id.as_u64().unwrap_or_default())))
-            }
-            (_, value) => (name, value.with_hex_ids()),
-        };
-        match self {
-            Self::List(items) => Self::List(items.into_iter().map(Self::with_hex_ids).collect()),
-            Self::Object(fields) => Self::Object(fields.into_iter().map(field).collect()),
-            other => other,
+    /// Writes a string, a number or a boolean.
+    pub(super) fn plain(&mut self, value: impl Serialize) -> &mut Self {
+        json::write_plain(value, Dialect::Go, self.begin_value());
+        self
+    }
+
+    pub(super) fn bytes(&mut self, bytes: &[u8]) {
+        json::write_bytes(bytes, self.begin_value());
+    }
+
+    pub(super) fn object(&mut self, write_fields: impl FnOnce(&mut Self)) {
+        self.enclose(*b"{}", write_fields);
+    }
+
+    pub(super) fn list<T>(&mut self, items: &[T], write_item: impl Fn(&mut Self, &T)) {
+        self.enclose(*b"[]", |out| items.iter().for_each(|item| write_item(out, item)));
+    }
+
+    /// Writes a list, or `null` if there are no items, as Go prints a nil slice.
+    pub(super) fn list_or_null<T>(&mut self, items: &[T], write_item: impl Fn(&mut Self, &T)) {
+        if items.is_empty() {
+            self.begin_value().extend_from_slice(b"null");
+        } else {
+            self.list(items, write_item);
         }
     }
 
-    pub(super) fn into_line(self) -> CtlResult<String> {
-        let mut line = serde_json::to_string(&self).exit_with(FAILED)?;
-        // Go escapes these characters for HTML. In JSON they can occur only inside strings, so replacing them is safe.
-        for letter in ['<', '>', '&', '\u{2028}', '\u{2029}'] {
-            if line.contains(letter) {
-                line = line.replace(letter, &format!("\\u{:04x}", u32::from(letter)));
-            }
-        }
-        Ok(line + "\n")
+    /// Writes a protobuf message, omitting the fields that have their default value.
+    pub(super) fn message<M: NamedMessage>(&mut self, message: &M) {
+        self.encoded(MessageType::named(M::NAME), Dialect::Go, [message.encode_to_vec()]);
     }
-}
 
-impl Serialize for GoJson {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self {
-            Self::Plain(value) => value.serialize(serializer),
-            Self::List(items) => items.serialize(serializer),
-            Self::Object(fields) => serializer.collect_map(fields.iter().map(|(name, value)| (name, value))),
-            Self::Invalid(error) => Err(serde::ser::Error::custom(error)),
+    /// Writes one object with the fields of a protobuf message, followed by further fields.
+    pub(super) fn message_with(&mut self, message: &impl NamedMessage, write_more: impl FnOnce(&mut Self)) {
+        self.message(message);
+        let closing_brace = self.output.bytes.pop();
+        self.needs_comma = message.encoded_len() > 0;
+        write_more(self);
+        self.output.bytes.extend(closing_brace);
+        self.needs_comma = true;
+    }
+
+    /// Writes an encoded protobuf message, each of whose parts ends at the end of a field.
+    pub(super) fn encoded(
+        &mut self,
+        kind: &'static MessageType,
+        dialect: Dialect,
+        parts: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) {
+        let mut object = ObjectWriter::open(kind, dialect, self.begin_value());
+        for part in parts {
+            if let Err(error) = object.write_fields(part.as_ref(), &mut self.output.bytes) {
+                self.output.fail(error.into());
+            }
+            self.output.print_if_full();
         }
+        object.close(&mut self.output.bytes);
+    }
+
+    fn enclose(&mut self, [opening, closing]: [u8; 2], write: impl FnOnce(&mut Self)) {
+        self.begin_value().push(opening);
+        self.needs_comma = false;
+        write(self);
+        self.output.bytes.push(closing);
+        self.needs_comma = true;
+    }
+
+    /// Writes a comma if one is due, and returns the buffer for the value.
+    fn begin_value(&mut self) -> &mut Vec<u8> {
+        self.output.print_if_full();
+        if std::mem::replace(&mut self.needs_comma, true) {
+            self.output.bytes.push(b',');
+        }
+        &mut self.output.bytes
     }
 }

@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use futures_util::stream::{self, StreamExt};
-use prost::Message;
 
 use super::failure::{BAD_FEATURE, CtlResult, Exit, ExitWith, FAILED, exactly};
 use super::fields::FieldLines;
-use super::printer::{OutputFormat, Printer, SimpleLines, print};
-use super::{Context, yaml};
+use super::output::print;
+use super::printer::{OutputFormat, Printer, SimpleLines};
+use super::{Context, ranges, yaml};
 use crate::base::prefix::span;
-use crate::net::client::EtcdClient;
+use crate::net::client::NamedMessage;
 use crate::tools::encryption::EncryptionArguments;
 use crate::tools::{go, terminal};
 use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -247,8 +246,11 @@ impl GetFlags {
         }
         let keys = encryption.read().exit_with(FAILED)?;
         let (request, client, printer) = (self.request()?, context.client().await?, context.printer);
-        let response =
-            if self.stream { streamed(&client, request).await? } else { client.call(request).await? };
+        let response = if self.stream {
+            ranges::read_streamed(&client, request).await?
+        } else {
+            ranges::read(&client, request).await?
+        };
         if self.count_only && printer.format != OutputFormat::Fields {
             return Err(Exit::usage("--count-only is only for `--write-out=fields`"));
         }
@@ -270,15 +272,6 @@ impl GetFlags {
         };
         printer.output().simple(values).print()
     }
-}
-
-async fn streamed(client: &EtcdClient, request: RangeRequest) -> CtlResult<RangeResponse> {
-    let mut chunks = client.open(request, || stream::empty().boxed()).await?;
-    let mut whole = RangeResponse::default();
-    while let Some(chunk) = client.run_with_timeout(chunks.next()).await? {
-        whole.merge(Bytes::from(chunk.range_response.unwrap_or_default().encode_to_vec()))?;
-    }
-    Ok(whole)
 }
 
 impl PutFlags {
@@ -361,7 +354,7 @@ impl CompactionFlags {
 
 pub(super) fn print_range(printer: Printer, response: &RangeResponse) -> CtlResult {
     printer
-        .message(response)
+        .encoded(RangeResponse::NAME, ranges::encoded_parts(response))
         .fields(|out| range_fields(out, response))
         .simple(|out| out.pairs(&response.kvs))
         .print()

@@ -7,8 +7,9 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Context;
 use super::failure::{BAD_CONNECTION, CtlResult, Exit, exactly};
-use super::json::{self, GoJson};
-use super::printer::{OutputBuilder, OutputFormat, Printer, print};
+use super::json::GoJson;
+use super::output::print;
+use super::printer::{OutputBuilder, OutputFormat, Printer};
 use crate::client_error::ClientError;
 use crate::net::client::{self, EtcdClient};
 use crate::tools::help_text::examples;
@@ -160,13 +161,13 @@ fn bad_connection(error: client::Error) -> Exit {
 
 /// Adds the JSON and protobuf output of a lease response. As in etcdctl, the JSON has the header's fields at the top
 /// level, followed by `more`, and the protobuf output contains only the header.
-fn lease_output<const N: usize>(
+fn lease_output(
     printer: Printer,
     header: Option<ResponseHeader>,
-    more: [(&str, GoJson); N],
+    more: impl FnOnce(&mut GoJson),
 ) -> OutputBuilder {
     let header = header.unwrap_or_default();
-    printer.output().protobuf(&header).json(|| json::message(&header).with(more))
+    printer.output().protobuf(&header).json(|out| out.message_with(&header, more))
 }
 
 async fn grant(words: Vec<String>, context: &Context) -> CtlResult {
@@ -175,7 +176,9 @@ async fn grant(words: Vec<String>, context: &Context) -> CtlResult {
     let response = context.client().await?.call(LeaseGrantRequest { ttl, id: 0 }).await;
     let response = response.map_err(|error| failed_to("grant", error))?;
     let (header, id, ttl) = (response.header, response.id, response.ttl);
-    let more = [("ID", json::plain(id)), ("TTL", json::plain(ttl)), ("Error", json::plain(response.error))];
+    let more = |out: &mut GoJson| {
+        _ = out.name("ID").plain(id).name("TTL").plain(ttl).name("Error").plain(&response.error)
+    };
     let output = lease_output(context.printer, header, more)
         .fields(|out| _ = out.header(header).lease("ID", id).plain("TTL", ttl));
     output.line(format!("lease {} granted with TTL({ttl}s)", hex(id))).print()
@@ -185,8 +188,11 @@ async fn list(context: &Context) -> CtlResult {
     let response =
         context.untimed_client().await?.call(LeaseLeasesRequest {}).await.map_err(bad_connection)?;
     let ids = || response.leases.iter().map(|lease| lease.id);
-    let leases = GoJson::List(ids().map(|id| json::object([("id", json::plain(id))])).collect());
-    let output = lease_output(context.printer, response.header, [("leases", leases)]).fields(|out| {
+    let more = |out: &mut GoJson| {
+        out.name("leases")
+            .list(&response.leases, |out, lease| out.object(|out| _ = out.name("id").plain(lease.id)));
+    };
+    let output = lease_output(context.printer, response.header, more).fields(|out| {
         out.header(response.header);
         ids().for_each(|id| _ = out.lease("ID", id));
     });
@@ -195,19 +201,17 @@ async fn list(context: &Context) -> CtlResult {
 
 fn print_renewal(printer: Printer, renewal: &LeaseKeepAliveResponse) -> CtlResult {
     let LeaseKeepAliveResponse { header, id, ttl } = *renewal;
-    let output = lease_output(printer, header, [("ID", json::plain(id)), ("TTL", json::plain(ttl))]);
+    let output = lease_output(printer, header, |out| _ = out.name("ID").plain(id).name("TTL").plain(ttl));
     let output = output.fields(|out| _ = out.header(header).lease("ID", id).plain("TTL", ttl));
     output.line(format!("lease {} keepalived with TTL({ttl})", hex(id))).print()
 }
 
 fn print_time_to_live(printer: Printer, response: &LeaseTimeToLiveResponse, with_keys: bool) -> CtlResult {
     let LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, ref keys } = *response;
-    let more = [
-        ("id", json::plain(id)),
-        ("ttl", json::plain(ttl)),
-        ("granted-ttl", json::plain(granted_ttl)),
-        ("keys", json::list_or_null(keys.iter().map(|key| json::bytes(key)))),
-    ];
+    let more = |out: &mut GoJson| {
+        out.name("id").plain(id).name("ttl").plain(ttl).name("granted-ttl").plain(granted_ttl);
+        out.name("keys").list_or_null(keys, |out, key| out.bytes(key));
+    };
     let output = lease_output(printer, header, more).fields(|out| {
         out.header(header).lease("ID", id).plain("TTL", ttl).plain("GrantedTTL", granted_ttl);
         keys.iter().for_each(|key| _ = out.quoted("Key", key));

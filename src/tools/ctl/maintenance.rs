@@ -8,8 +8,9 @@ use futures_util::future::join_all;
 
 use super::failure::{CtlResult, Exit, FAILED, INTERRUPTED, exactly, is_refusal};
 use super::fields::FieldLines;
-use super::json::{self, GoJson};
-use super::printer::{OutputFormat, Printer, print};
+use super::json::GoJson;
+use super::output::print;
+use super::printer::{OutputFormat, Printer};
 use super::{Context, logged_in};
 use crate::client_error::ClientError;
 use crate::net::client::{EtcdClient, NamedMessage, UnaryCall};
@@ -158,8 +159,10 @@ impl EndpointFlags {
             EndpointVerb::Status => {
                 let (found, failed) = call_all(clients, StatusRequest {}, "status").await?;
                 let rows: Vec<_> = found.iter().map(status_row).collect();
-                let output =
-                    printer.output().json(|| by_endpoint("Status", &found)).rows(&STATUS_COLUMNS, &rows);
+                let output = printer
+                    .output()
+                    .json(|out| by_endpoint(out, "Status", &found))
+                    .rows(&STATUS_COLUMNS, &rows);
                 let printed =
                     output.fields(|out| found.iter().for_each(|one| status_fields(out, one))).print();
                 failed.map_or(printed, |_| Err(Exit::quiet(FAILED)))
@@ -198,10 +201,10 @@ async fn call_all<C: UnaryCall + Copy>(
     Ok((found, failed))
 }
 
-fn by_endpoint(name: &str, found: &[(String, impl NamedMessage)]) -> GoJson {
-    json::list_or_null(found.iter().map(|(endpoint, response)| {
-        json::object([("Endpoint", json::plain(endpoint.as_str())), (name, json::message(response))])
-    }))
+fn by_endpoint(out: &mut GoJson, name: &str, found: &[(String, impl NamedMessage)]) {
+    out.list_or_null(found, |out, (endpoint, response)| {
+        out.object(|out| out.name("Endpoint").plain(endpoint).name(name).message(response));
+    });
 }
 
 async fn health(endpoint: Endpoint) -> Health {
@@ -236,15 +239,16 @@ fn print_health(printer: Printer, all: &[Health]) -> CtlResult {
         vec![one.endpoint.clone(), one.error.is_empty().to_string(), one.took.clone(), one.error.clone()]
     };
     let rows: Vec<_> = all.iter().map(row).collect();
-    let output = printer.output().rows(&["ENDPOINT", "HEALTH", "TOOK", "ERROR"], &rows).json(|| {
-        json::list_or_null(all.iter().map(|Health { endpoint, took, error }| {
-            let object = json::object([
-                ("endpoint", json::plain(endpoint.as_str())),
-                ("health", json::plain(error.is_empty())),
-                ("took", json::plain(took.as_str())),
-            ]);
-            object.with((!error.is_empty()).then(|| ("error", json::plain(error.as_str()))))
-        }))
+    let output = printer.output().json(|out| {
+        out.list_or_null(all, |out, Health { endpoint, took, error }| {
+            out.object(|out| {
+                out.name("endpoint").plain(endpoint).name("health").plain(error.is_empty());
+                out.name("took").plain(took);
+                if !error.is_empty() {
+                    out.name("error").plain(error);
+                }
+            });
+        });
     });
     let output = output.fields(|out| {
         for Health { endpoint, took, error } in all {
@@ -255,7 +259,8 @@ fn print_health(printer: Printer, all: &[Health]) -> CtlResult {
     let line = |one: &&Health| {
         format!("{} is healthy: successfully committed proposal: took = {}", one.endpoint, one.took)
     };
-    let printed = output.lines(healthy.iter().map(line)).print();
+    let output = output.lines(healthy.iter().map(line));
+    let printed = output.rows(&["ENDPOINT", "HEALTH", "TOOK", "ERROR"], &rows).print();
     for Health { endpoint, error, .. } in unhealthy.iter().filter(|_| printer.format == OutputFormat::Simple)
     {
         terminal::print_stderr(&format!("{endpoint} is unhealthy: failed to commit proposal: {error}"));
@@ -308,7 +313,7 @@ fn print_hashes(printer: Printer, found: &[(String, HashKvResponse)]) -> CtlResu
         vec![endpoint.clone(), found.hash.to_string(), found.hash_revision.to_string()]
     };
     let rows: Vec<_> = found.iter().map(row).collect();
-    let output = printer.output().json(|| by_endpoint("HashKV", found)).fields(|out| {
+    let output = printer.output().json(|out| by_endpoint(out, "HashKV", found)).fields(|out| {
         for (endpoint, found) in found {
             out.header(found.header).quoted("Endpoint", endpoint).plain("Hash", found.hash);
             out.plain("HashRevision", found.hash_revision).raw("");

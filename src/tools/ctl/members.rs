@@ -5,7 +5,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::failure::{CtlResult, Exit, FAILED, exactly};
 use super::printer::{OutputBuilder, Printer};
-use super::{Context, json, keys};
+use super::{Context, keys};
 use crate::config::{Url, UrlError};
 use crate::net::client::{Error, NamedMessage};
 use crate::tools::go;
@@ -15,6 +15,7 @@ use crate::wire::etcdserverpb::{
     DowngradeRequest, Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MemberUpdateRequest, MoveLeaderRequest, ResponseHeader, StatusRequest,
 };
+use crate::wire::json::{Dialect, MessageType};
 
 #[derive(Subcommand)]
 pub(super) enum MemberVerb {
@@ -120,9 +121,10 @@ impl MemberVerb {
     }
 }
 
-fn member_output(printer: Printer, response: &impl NamedMessage) -> OutputBuilder {
-    let member_output = printer.message(response);
-    if printer.hex { member_output.json(|| json::message(response).with_hex_ids()) } else { member_output }
+fn member_output<M: NamedMessage>(printer: Printer, response: &M) -> OutputBuilder {
+    let dialect = if printer.hex { Dialect::GoWithHexIds } else { Dialect::Go };
+    let output = printer.output().protobuf(response);
+    output.json(|out| out.encoded(MessageType::named(M::NAME), dialect, [response.encode_to_vec()]))
 }
 
 fn change_line(id: u64, how: &str, header: Option<ResponseHeader>) -> String {

@@ -11,7 +11,7 @@ use clap::{ArgAction, Args};
 
 use super::failure::{CtlResult, Exit, FAILED, exactly};
 use super::keys::{bytes_of, prefix_range};
-use super::printer::print;
+use super::output::print;
 use super::watcher::ResumingWatch;
 use super::{Context, logged_in};
 use crate::client_error::ClientError;

@@ -1,14 +1,16 @@
 //! Prints command results. A command supplies a renderer for each output format that it supports, and only the one for
 //! the selected format runs.
 
-use std::io::{self, ErrorKind, Write};
+use std::iter;
 
-use super::failure::{BAD_FEATURE, CtlResult, Exit, FAILED};
+use super::failure::{BAD_FEATURE, CtlResult, Exit};
 use super::fields::FieldLines;
-use super::json;
+use super::json::GoJson;
+use super::output::Output;
 use crate::net::client::NamedMessage;
 use crate::tools::table;
 use crate::wire::EncodedKeyValue;
+use crate::wire::json::{Dialect, MessageType};
 
 pub(super) const UNKNOWN_FORMAT: &str = "unsupported output format";
 const FORMATS: [(&str, OutputFormat); 6] = [
@@ -37,17 +39,17 @@ pub(super) struct Printer {
     name: &'static str,
 }
 
-/// Builds the output of one result in the selected format. If several renderers are given for that format, the last one
-/// wins.
+/// Builds the output of one result in the selected format. If several renderers are given for that format, the first one
+/// wins. A long output is partly printed by its renderer.
 #[must_use]
 pub(super) struct OutputBuilder {
     printer: Printer,
-    rendered: Option<CtlResult<Vec<u8>>>,
+    rendered: Option<Output>,
 }
 
 /// The output of keys and values in the `simple` format. It is not a `String`, because they may contain any bytes.
 pub(super) struct SimpleLines {
-    bytes: Vec<u8>,
+    output: Output,
     hex: bool,
 }
 
@@ -63,26 +65,40 @@ impl Printer {
     }
 
     /// Returns an output builder that already supports the `json` and `protobuf` formats for this response.
-    pub(super) fn message(self, response: &impl NamedMessage) -> OutputBuilder {
-        self.output().json(|| json::message(response)).protobuf(response)
+    pub(super) fn message<M: NamedMessage>(self, response: &M) -> OutputBuilder {
+        self.encoded(M::NAME, iter::once_with(|| response.encode_to_vec()))
+    }
+
+    /// Returns an output builder that already supports the `json` and `protobuf` formats for an encoded message of the
+    /// type `name`. Each of its parts ends at the end of a field.
+    pub(super) fn encoded(self, name: &str, mut parts: impl Iterator<Item = Vec<u8>>) -> OutputBuilder {
+        let output = self.output().json(|out| out.encoded(MessageType::named(name), Dialect::Go, &mut parts));
+        output.raw(OutputFormat::Protobuf, parts)
     }
 }
 
 impl OutputBuilder {
-    fn render_if_selected(
-        mut self,
-        format: OutputFormat,
-        render: impl FnOnce() -> CtlResult<Vec<u8>>,
-    ) -> Self {
+    fn render_if_selected(mut self, format: OutputFormat, render: impl FnOnce() -> Output) -> Self {
         if self.printer.format == format {
-            self.rendered = Some(render());
+            self.rendered.get_or_insert_with(render);
         }
         self
     }
 
+    fn raw(self, format: OutputFormat, parts: impl Iterator<Item = Vec<u8>>) -> Self {
+        self.render_if_selected(format, || {
+            let mut output = Output::default();
+            for part in parts {
+                output.bytes.extend(part);
+                output.print_if_full();
+            }
+            output
+        })
+    }
+
     /// Sets the output for the `simple` format to a single line.
     pub(super) fn line(self, line: impl Into<Vec<u8>>) -> Self {
-        self.render_if_selected(OutputFormat::Simple, || Ok([line.into(), vec![b'\n']].concat()))
+        self.lines([line.into()])
     }
 
     pub(super) fn lines(self, lines: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Self {
@@ -93,8 +109,13 @@ impl OutputBuilder {
     }
 
     pub(super) fn simple(self, write: impl FnOnce(&mut SimpleLines) -> CtlResult) -> Self {
-        let mut lines = SimpleLines { bytes: Vec::new(), hex: self.printer.hex };
-        self.render_if_selected(OutputFormat::Simple, || write(&mut lines).map(|()| lines.bytes))
+        let mut lines = SimpleLines { output: Output::default(), hex: self.printer.hex };
+        self.render_if_selected(OutputFormat::Simple, || {
+            if let Err(failure) = write(&mut lines) {
+                lines.output.fail(failure);
+            }
+            lines.output
+        })
     }
 
     pub(super) fn fields(self, write: impl FnOnce(&mut FieldLines)) -> Self {
@@ -105,37 +126,46 @@ impl OutputBuilder {
         })
     }
 
-    pub(super) fn json(self, render: impl FnOnce() -> json::GoJson) -> Self {
-        self.render_if_selected(OutputFormat::Json, || Ok(render().into_line()?.into_bytes()))
+    pub(super) fn json(self, write: impl FnOnce(&mut GoJson)) -> Self {
+        self.render_if_selected(OutputFormat::Json, || {
+            let mut line = GoJson::default();
+            write(&mut line);
+            line.finish()
+        })
     }
 
     pub(super) fn protobuf(self, message: &impl prost::Message) -> Self {
-        self.render_if_selected(OutputFormat::Protobuf, || Ok(message.encode_to_vec()))
+        self.raw(OutputFormat::Protobuf, iter::once_with(|| message.encode_to_vec()))
     }
 
     /// Sets the output for the `table` format, and for the `simple` format, which separates the cells with commas.
     pub(super) fn rows(self, columns: &[&str], rows: &[Vec<String>]) -> Self {
         let output = self.lines(rows.iter().map(|row| row.join(", ")));
-        output.render_if_selected(OutputFormat::Table, || Ok(table::render(columns, rows).into_bytes()))
+        output.raw(OutputFormat::Table, iter::once_with(|| table::render(columns, rows).into_bytes()))
     }
 
     pub(super) fn print(self) -> CtlResult {
         let unsupported =
             || Exit::new(BAD_FEATURE, format!("{} not supported as output format", self.printer.name));
-        print(self.rendered.ok_or_else(unsupported)??)
+        self.rendered.ok_or_else(unsupported)?.flush()
     }
 }
 
 impl SimpleLines {
     pub(super) fn line(&mut self, line: impl AsRef<[u8]>) {
-        self.bytes.extend_from_slice(line.as_ref());
-        self.bytes.push(b'\n');
+        self.output.bytes.extend_from_slice(line.as_ref());
+        self.output.bytes.push(b'\n');
+        self.output.print_if_full();
     }
 
     /// Adds a key or a value as one line, with `\xNN` escapes if `--hex` is set.
     pub(super) fn data(&mut self, bytes: &[u8]) {
         if self.hex {
-            self.line(bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>());
+            let digit = |value: u8| b"0123456789abcdef"[usize::from(value & 15)];
+            self.output
+                .bytes
+                .extend(bytes.iter().flat_map(|byte| [b'\\', b'x', digit(byte >> 4), digit(*byte)]));
+            self.line("");
         } else {
             self.line(bytes);
         }
@@ -149,14 +179,4 @@ impl SimpleLines {
         }
         Ok(())
     }
-}
-
-/// Writes bytes to standard output. If the reader has closed the pipe, as `head` does, the command exits silently with
-/// code 0.
-pub(super) fn print(bytes: impl AsRef<[u8]>) -> CtlResult {
-    let mut stdout = io::stdout().lock();
-    stdout.write_all(bytes.as_ref()).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {
-        ErrorKind::BrokenPipe => Exit::quiet(0),
-        _ => Exit::new(FAILED, format!("cannot print: {error}")),
-    })
 }

@@ -90,7 +90,7 @@ impl RoleVerb {
                     response.roles.iter().map(|role| format!(" {}", go::quote(role))).collect();
                 let output = printer.message(&response).lines(&response.roles);
                 output
-                    .fields(|out| _ = out.header(response.header).raw(&format!("\"Roles\" :{quoted}")))
+                    .fields(|out| _ = out.header(response.header).raw(format_args!("\"Roles\" :{quoted}")))
                     .print()
             }
             Self::GrantPermission { words, range } => grant(&words, &range, context).await,

@@ -3,7 +3,8 @@
 use clap::{ArgAction, Subcommand};
 
 use super::failure::{CtlResult, Exit, ExitWith, FAILED, exactly, is_refusal};
-use super::printer::{Printer, print};
+use super::output::print;
+use super::printer::Printer;
 use super::{Context, roles};
 use crate::client_error::ClientError;
 use crate::net::client::NamedMessage;

@@ -11,14 +11,15 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use super::Context;
 use super::failure::{CtlResult, Exit, ExitWith, FAILED, INTERRUPTED};
 use super::input::{self, InputLines};
-use super::json;
 use super::keys::{bytes_of, prefix_range};
-use super::printer::{Printer, print};
+use super::output::print;
+use super::printer::{OutputFormat, Printer};
 use super::watcher::{ResumingWatch, change};
 use crate::client_error::ClientError;
 use crate::tools::pflag::SplitCommandLine;
 use crate::tools::{go, terminal};
 use crate::wire::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use crate::wire::json::{Dialect, MessageType};
 use crate::wire::{EncodedEvent, Event, EventType};
 
 const BAD_COUNT: &str = "bad number of arguments";
@@ -173,7 +174,11 @@ async fn follow(watch: CtlResult<ResumingWatch>, printer: Printer, command: Vec<
         if response.events.is_empty() {
             print(format!("progress notify: {revision}\n"))?;
         }
-        let events = response.events.iter().map(EncodedEvent::decode).collect::<Result<Vec<_>, _>>()?;
+        // The `json` and `protobuf` formats are written from the encoded events.
+        let decodes =
+            !command.is_empty() || matches!(printer.format, OutputFormat::Simple | OutputFormat::Fields);
+        let events = response.events.iter().filter(|_| decodes).map(EncodedEvent::decode);
+        let events = events.collect::<Result<Vec<_>, _>>()?;
         show(printer, &response, &events)?;
         for event in events.iter().filter(|_| !command.is_empty()) {
             run_for_event(&command, revision, event).await?;
@@ -182,16 +187,19 @@ async fn follow(watch: CtlResult<ResumingWatch>, printer: Printer, command: Vec<
 }
 
 fn show(printer: Printer, response: &WatchResponse, events: &[Event]) -> CtlResult {
-    let output = printer.output().protobuf(&WatchResponse { watch_id: 0, ..response.clone() }).json(|| {
-        let events = response.events.iter().map(|event| json::encoded("Event", event.as_bytes()));
-        json::object([
-            ("Header", json::message(&response.header.unwrap_or_default())),
-            ("Events", json::list_or_null(events)),
-            ("CompactRevision", json::plain(response.compact_revision)),
-            ("Canceled", json::plain(response.canceled)),
-            ("Created", json::plain(response.created)),
-            ("CancelReason", json::plain(response.cancel_reason.as_str())),
-        ])
+    let output = printer.output().protobuf(&WatchResponse { watch_id: 0, ..response.clone() }).json(|out| {
+        let kind = MessageType::named("Event");
+        out.object(|out| {
+            out.name("Header").message(&response.header.unwrap_or_default());
+            out.name("Events").list_or_null(&response.events, |out, event| {
+                out.encoded(kind, Dialect::Go, [event.as_bytes()])
+            });
+            out.name("CompactRevision")
+                .plain(response.compact_revision)
+                .name("Canceled")
+                .plain(response.canceled);
+            out.name("Created").plain(response.created).name("CancelReason").plain(&response.cancel_reason);
+        });
     });
     let output = output.fields(|out| {
         out.header(response.header);

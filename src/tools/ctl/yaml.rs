@@ -4,7 +4,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::Value;
 
 use super::failure::{CtlResult, Exit, ExitWith, FAILED};
-use super::printer::print;
+use super::output::Output;
 use crate::base::prefix::printable;
 use crate::kubernetes::{self, EncryptionKeys, Object};
 use crate::tools::terminal;
@@ -12,6 +12,12 @@ use crate::wire::{EncodedKeyValue, KeyValue};
 
 /// Prints all pairs. Fails afterwards if one is an object that could not be decoded completely.
 pub(super) fn print_pairs(pairs: &[EncodedKeyValue], keys: &EncryptionKeys) -> CtlResult {
+    let mut output = Output::default();
+    let rendered = render_pairs(pairs, keys, &mut output);
+    output.flush().and(rendered)
+}
+
+fn render_pairs(pairs: &[EncodedKeyValue], keys: &EncryptionKeys, output: &mut Output) -> CtlResult {
     let mut failures = 0;
     for (index, pair) in pairs.iter().enumerate() {
         let pair = pair.decode()?;
@@ -19,7 +25,14 @@ pub(super) fn print_pairs(pairs: &[EncodedKeyValue], keys: &EncryptionKeys) -> C
             Ok(Some(decoded)) => decoded,
             other => (kubernetes::to_yaml(&plain_document(&pair)).exit_with(FAILED)?, other.err()),
         };
-        print(if index == 0 { document } else { format!("---\n{document}") })?;
+        if index > 0 {
+            output.bytes.extend_from_slice(b"---\n");
+        }
+        output.bytes.extend_from_slice(document.as_bytes());
+        // A problem goes to standard error, and must appear after its document on a terminal.
+        if problem.is_some() || output.is_full() {
+            output.flush()?;
+        }
         if let Some(problem) = problem {
             terminal::print_stderr(&format!("{}: {problem}", printable(&pair.key)));
             failures += 1;

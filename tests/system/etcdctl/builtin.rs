@@ -6,6 +6,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use base64::prelude::{BASE64_STANDARD, Engine};
+use decklog::internal::wire::etcdserverpb::RangeResponse;
+use prost::Message;
 use tempfile::TempDir;
 
 use crate::support::captured::{CapturedProcess, Output};
@@ -100,6 +103,40 @@ async fn newer_flags_have_their_effect() {
     );
     stdout(&format!("snapshot restore {file} --data-dir={file}.data"));
     assert!(PathBuf::from(format!("{file}.data")).is_dir());
+}
+
+/// Each output is several times as long as the part that is printed at once.
+#[tokio::test]
+async fn long_results_are_printed_completely() {
+    let server = Server::start(decklog_program(), &[]).await;
+    let (flags, value) = (flags_for(&server), "abc".repeat(3000));
+    let keys: Vec<_> = (10..40).map(|number| format!("k{number}")).collect();
+    let puts: String = keys.iter().map(|key| format!("put {key} {value}\n")).collect();
+    let written =
+        CapturedProcess::run(&mut command(&format!("{flags} txn")), &format!("\n{puts}\n\n"), LIMIT);
+    assert_eq!(written.expect("it ends").code, Some(0));
+    for get in ["get --prefix k", "get --prefix k --stream"].map(|get| format!("{flags} {get}")) {
+        let lines: Vec<_> = keys.iter().flat_map(|key| [key.as_str(), value.as_str()]).collect();
+        assert_eq!(stdout(&get), lines.join("\n") + "\n");
+        assert_eq!(stdout(&format!("{get} --hex")).matches(r"\x61\x62\x63").count(), 30 * 3000);
+        for format in ["fields", "yaml"] {
+            assert_eq!(stdout(&format!("{get} -w {format}")).matches(&value).count(), 30, "{format}");
+        }
+        let range = RangeResponse::decode(&run(&format!("{get} -w protobuf")).stdout[..]).expect("protobuf");
+        assert_eq!((range.header.is_some(), range.kvs.len(), range.count), (true, 30, 30));
+        let pair = |key: &String| {
+            let [key, value] = [key, &value].map(|text| BASE64_STANDARD.encode(text));
+            format!(r#"{{"key":"{key}","create_revision":2,"mod_revision":2,"version":1,"value":"{value}"}}"#)
+        };
+        let pairs = keys.iter().map(pair).collect::<Vec<_>>().join(",");
+        let json = stdout(&format!("{get} -w json"));
+        assert_eq!(json.split_once("},").expect("a header").1, format!("\"kvs\":[{pairs}],\"count\":30}}\n"));
+
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        drop(reader);
+        let ended = command(&format!("{get} -w json")).stdout(writer).output().expect("it ends");
+        assert_eq!((ended.status.code(), &ended.stderr[..]), (Some(0), &b""[..]));
+    }
 }
 
 #[tokio::test]
