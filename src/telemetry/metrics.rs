@@ -40,6 +40,8 @@ pub use text::CONTENT_TYPE;
 /// this prevents clients from creating unbounded label values.
 const MAX_CLIENT_VERSIONS: usize = 32;
 const MAX_VERSION_BYTES: usize = 64;
+/// Room for the text of all metrics, unless they are extensive.
+const TEXT_CAPACITY_BYTES: usize = 256 << 10;
 
 /// All metrics of a server. Cheap to clone, and all clones share their counts. The output of `text` includes the
 /// per-thread copies that `for_one_thread` creates.
@@ -65,9 +67,7 @@ struct Inner {
 impl Metrics {
     /// Creates the metrics. With `extensive`, the duration of each RPC and each watch response is also measured.
     pub fn new(extensive: bool) -> Self {
-        let metrics = Self::new_empty(extensive, LoadCounter::default());
-        metrics.0.rpcs.show_all();
-        metrics
+        Self::new_empty(extensive, LoadCounter::default())
     }
 
     fn new_empty(extensive: bool, load: LoadCounter) -> Self {
@@ -191,6 +191,7 @@ impl Metrics {
         sample(self);
         let all = std::iter::once(self).chain(per_thread.iter());
         let mut total = total::total(all.flat_map(|metrics| metrics.0.registry.gather()));
+        let rpc_totals = self.0.rpcs.totals(per_thread.iter().map(Self::rpcs));
         drop(per_thread);
         if cfg!(portable) {
             // In a portable build, the operating system does not report the process metrics. Omit them, because zeros
@@ -199,7 +200,16 @@ impl Metrics {
                 !["process_", "os_fd_"].iter().any(|start| family.name().starts_with(start))
             });
         }
-        text::Text(&total).to_string()
+        // The families are sorted by name, so those of the RPC counters go between the others.
+        let (mut out, mut rest) = (String::with_capacity(TEXT_CAPACITY_BYTES), &total[..]);
+        for family in &rpc::FAMILIES {
+            let (before, after) = rest.split_at(rest.partition_point(|other| other.name() < family.name));
+            text::append(&mut out, text::Text(before));
+            family.write(&rpc_totals, &mut out);
+            rest = after;
+        }
+        text::append(&mut out, text::Text(rest));
+        out
     }
 }
 
@@ -214,6 +224,32 @@ impl Deref for Metrics {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rpc_counters_are_added_up_and_sorted_like_other_metrics() {
+        let metrics = Metrics::new(true);
+        for counting in [&metrics, &metrics.for_one_thread(), &metrics.for_one_thread()] {
+            let rpc = counting.rpcs().find("/etcdserverpb.Watch/Watch").expect("it exists");
+            rpc.started.inc();
+            rpc.received.inc_by(2);
+            rpc.sent.inc_by(1_000_000);
+            rpc.ended(tonic::Code::Cancelled, Duration::ZERO);
+        }
+        let text = metrics.text(|_| ());
+        let labels = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream""#;
+        for line in [
+            format!("grpc_server_started_total{{{labels}}} 3"),
+            format!("grpc_server_msg_received_total{{{labels}}} 6"),
+            format!("grpc_server_msg_sent_total{{{labels}}} 3e+06"),
+            format!("grpc_server_handled_total{{grpc_code=\"Canceled\",{labels}}} 3"),
+            format!("grpc_server_handled_total{{grpc_code=\"OK\",{labels}}} 0"),
+            format!("grpc_server_handling_seconds_count{{{labels}}} 3"),
+        ] {
+            assert_eq!(text.lines().filter(|found| *found == line).count(), 1, "{line} in {text}");
+        }
+        assert!(text.lines().filter(|line| line.starts_with("# TYPE")).is_sorted());
+        assert!(text.lines().filter(|line| line.starts_with("grpc_server_handled_total")).is_sorted());
+    }
 
     #[test]
     fn counts_of_all_threads_are_added_up() {

@@ -8,6 +8,19 @@ use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
 /// The media type of Prometheus' text format.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
 
+pub fn append(out: &mut String, text: impl Display) {
+    write!(out, "{text}").expect("a string takes any text");
+}
+
+/// Appends a counter's value and ends its line. Most counters are zero.
+pub fn append_count(out: &mut String, count: u64) {
+    match count {
+        0 => out.push('0'),
+        _ => append(out, Number(count as f64)),
+    }
+    out.push('\n');
+}
+
 /// Displays metrics in the text format.
 pub struct Text<'a>(pub &'a [MetricFamily]);
 
