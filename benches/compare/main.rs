@@ -5,6 +5,7 @@
 //! ```sh
 //! cargo bench --bench compare -- --members 1              # one member
 //! cargo bench --bench compare -- --members 3              # three members
+//! cargo bench --bench compare -- --operations             # every request and command, worst first
 //! cargo bench --bench compare -- --store                  # memory, disk and restart of a full store
 //! cargo bench --bench compare -- --overwrites             # disk writes under scattered overwrites
 //! cargo bench --bench compare -- --low-rate               # CPU and wake-ups, idle and at 70 writes/s
@@ -42,11 +43,13 @@ mod limits;
 mod load;
 mod low_rate;
 mod one_member;
+mod operations;
 mod options;
 mod other;
 mod overwrites;
 #[path = "../../tests/support/ports.rs"]
 mod ports;
+mod proxy;
 mod report;
 mod servers;
 mod stopped_watchers;
@@ -136,6 +139,7 @@ async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) 
     match options.mode {
         Mode::OneMember => one_member::measure(binaries, options, cases).await?,
         Mode::ThreeMembers => three_members::measure(binaries, options, cases).await?,
+        Mode::Operations => operations::measure(binaries, options, cases).await?,
         Mode::Kubernetes => kubernetes::measure(binaries, options, cases).await?,
         Mode::ControlPlane => control_plane::measure(binaries, options, cases).await?,
         Mode::BusyHost => busy_host::measure(binaries, options, cases).await?,

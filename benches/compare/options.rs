@@ -5,8 +5,8 @@ use crate::report::Mode;
 use crate::summary::THROUGHPUT_SECONDS;
 use crate::{disk, floods, servers};
 
-const KNOWN: &str = "--members 1 or 3, --store, --overwrites, --low-rate, --control-plane, --kubernetes, --busy-host, \
-                     --floods, --limits, --large, --compaction, --open, --rejoin, --disk-faults, --proxies, --rounds, \
+const KNOWN: &str = "--members 1 or 3, --operations, --store, --overwrites, --low-rate, --control-plane, --kubernetes, \
+                     --busy-host, --floods, --limits, --large, --compaction, --open, --rejoin, --disk-faults, --proxies, --rounds, \
                      --seconds, --kills, --keys, --compactions, --megabytes, --nodes, --separate-ports, --rate, \
                      --only TEXT, --decklog BINARY, --baseline BINARY, --etcd BINARY, --redraw, --write";
 
@@ -75,12 +75,13 @@ impl Options {
     /// An unknown argument or an invalid value.
     pub fn parse() -> Result<Self, String> {
         let mut options = Self::default();
-        let mut seconds = None;
+        let (mut rounds, mut seconds) = (None, None);
         let mut args = std::env::args().skip(1);
         while let Some(arg) = args.next() {
             let mut value = || args.next().ok_or_else(|| format!("{arg} needs a value"));
             match arg.as_str() {
                 "--members" => options.mode = mode_of(&value()?)?,
+                "--operations" => options.mode = Mode::Operations,
                 "--kubernetes" => options.mode = Mode::Kubernetes,
                 "--control-plane" => options.mode = Mode::ControlPlane,
                 "--busy-host" => options.mode = Mode::BusyHost,
@@ -90,7 +91,7 @@ impl Options {
                 "--low-rate" => options.mode = Mode::LowRate,
                 "--limits" => options.mode = Mode::Limits,
                 "--large" => options.large = true,
-                "--rounds" => options.rounds = number(&arg, &value()?)?,
+                "--rounds" => rounds = Some(number(&arg, &value()?)?),
                 "--seconds" => seconds = Some(number(&arg, &value()?)?),
                 "--kills" => options.kills = number(&arg, &value()?)?,
                 "--keys" => options.keys = number(&arg, &value()?)?,
@@ -113,6 +114,7 @@ impl Options {
                 }
             }
         }
+        options.rounds = rounds.unwrap_or(if options.mode == Mode::Operations { 1 } else { options.rounds });
         options.seconds = seconds.unwrap_or(match (options.other, options.mode) {
             (None, Mode::OneMember | Mode::ThreeMembers | Mode::LowRate) => THROUGHPUT_SECONDS,
             (None, Mode::Floods) => floods::MIN_SECONDS,

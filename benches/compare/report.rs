@@ -23,6 +23,7 @@ pub const ONCE: &str = "/once";
 pub enum Mode {
     OneMember,
     ThreeMembers,
+    Operations,
     Store,
     Overwrites,
     LowRate,
@@ -36,9 +37,10 @@ pub enum Mode {
 }
 
 impl Mode {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::OneMember,
         Self::ThreeMembers,
+        Self::Operations,
         Self::Store,
         Self::Overwrites,
         Self::LowRate,
@@ -55,6 +57,7 @@ impl Mode {
         match self {
             Self::OneMember => "one-member",
             Self::ThreeMembers => "three-members",
+            Self::Operations => "operations",
             Self::Store => "full-store",
             Self::Overwrites => "overwrites",
             Self::LowRate => "low-rate",
@@ -75,6 +78,7 @@ impl Mode {
         match self {
             Self::OneMember => "One member compared with etcd",
             Self::ThreeMembers => "Three members compared with etcd",
+            Self::Operations => "All operations compared with etcd",
             Self::Store => "A full store compared with etcd",
             Self::Overwrites => "Scattered overwrites compared with etcd",
             Self::LowRate => "Low request rates compared with etcd",
@@ -308,8 +312,8 @@ impl Report {
     fn draw(&self) -> Result<(), String> {
         let table = format!("# {}\n\n{}", self.title(), table::of(self));
         write(&self.mode.path("md"), &table)?;
-        // No chart for these modes: limits have no etcd results, and floods have no ratios.
-        if matches!(self.mode, Mode::Floods | Mode::Limits | Mode::LimitsInMemory) {
+        // No chart for these modes: limits have no etcd results, floods have no ratios, and operations are too many.
+        if matches!(self.mode, Mode::Floods | Mode::Operations | Mode::Limits | Mode::LimitsInMemory) {
             return Ok(());
         }
         write(&self.mode.path("svg"), &chart::draw(&self.cases))

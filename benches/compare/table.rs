@@ -2,7 +2,7 @@
 
 use crate::figures::{Unit, difference, figure};
 use crate::report::{self, CPU, Case, MEASURES, Mode, ONCE, P50, P99, RATE, Report, Spread, ratio_text};
-use crate::{control_plane, floods, kubernetes, low_rate, overwrites};
+use crate::{control_plane, floods, kubernetes, low_rate, operations, overwrites};
 
 const STORE_METHOD: &str = "100 clients load the store by writing each key once: by default, a million 24-byte \
                             keys with 256-byte values. Resident memory includes etcd's mapped database file, but not \
@@ -32,6 +32,7 @@ pub fn of(report: &Report) -> String {
         |method: &str| format!("{}.\n\n{method}\n{}", rounds(report, ""), comparison(report, ONCE));
     let tables = match report.mode {
         Mode::Limits | Mode::LimitsInMemory => limits(report),
+        Mode::Operations => operations::table(report),
         Mode::Floods => floods::table(report),
         Mode::Store => with_method(STORE_METHOD),
         Mode::Overwrites => with_method(&overwrites::method(report)),
@@ -47,7 +48,9 @@ pub fn of(report: &Report) -> String {
     };
     let caveat =
         if report.caveat.is_empty() { String::new() } else { format!("**Note:** {}\n\n", report.caveat) };
-    format!("{caveat}Measured: {}. {tables}{}{}", report.measured, floor(report), baseline(report))
+    let others =
+        if report.mode == Mode::Operations { String::new() } else { floor(report) + &baseline(report) };
+    format!("{caveat}Measured: {}. {tables}{}", report.measured, others)
 }
 
 /// Describes the rounds behind a table's figures. `length` is the duration of a round, such as " of 20 s", or empty.

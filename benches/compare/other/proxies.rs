@@ -1,7 +1,6 @@
 //! Compares `decklog grpc-proxy` and `decklog gateway` with those of etcd, in front of members of Decklog. Each case
 //! gets a new proxy. benches/results/proxies.md describes the cases.
 
-use std::fs::{self, File};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -12,10 +11,9 @@ use tokio::time::sleep;
 use super::put_keys;
 use crate::client;
 use crate::figures::describe;
-use crate::launch::Process;
 use crate::load::{Load, output_of};
 use crate::options::Options;
-use crate::ports::free_port;
+use crate::proxy::Proxy;
 use crate::report::{CPU, RATE, number};
 use crate::servers::{Cluster, etcd_version};
 
@@ -39,12 +37,6 @@ const COSTS: [(&str, &str, &str); 8] = [
 const CONNECTED: &str = "put --connections 6 --clients 240 --rate 30 --command-timeout 1s";
 const PUTS_PER_SECOND: f64 = 30.0;
 const NEW_CLIENTS: usize = 9;
-const START_LIMIT: Duration = Duration::from_secs(30);
-
-struct Proxy {
-    process: Process,
-    address: String,
-}
 
 pub async fn measure(options: &Options) -> Result<(), String> {
     let (etcd, maximum) = (options.etcd()?, getrlimit(Resource::Nofile).maximum);
@@ -117,29 +109,6 @@ async fn hanging_member(etcd: &str, tool: &str) -> Result<(), String> {
 }
 
 impl Proxy {
-    async fn start(binary: &str, kind: &str, cluster: &Cluster) -> Result<Self, String> {
-        let (address, dir) = (format!("127.0.0.1:{}", free_port()), cluster.first()?.settings.folder.path());
-        let endpoints = cluster.endpoints().join(",").replace("http://", "");
-        let mut command = Command::new(binary);
-        command.args([kind, "start", "--listen-addr", &address, "--endpoints", &endpoints]).current_dir(dir);
-        if kind == "grpc-proxy" {
-            command.args(["--advertise-client-url", &address]);
-        }
-        let (log, started) = (dir.join(&address), Instant::now());
-        let mut process = Process::spawn(command, File::create(&log).map_err(|error| error.to_string())?);
-        // Wait for a log line, because a probe connection would advance the gateway's round-robin choice of members.
-        loop {
-            let text = fs::read_to_string(&log).map_err(|error| error.to_string())?;
-            if text.contains("ready to proxy client requests") || text.contains("started gRPC proxy") {
-                return Ok(Self { process, address });
-            }
-            if process.status().is_some() || started.elapsed() > START_LIMIT {
-                return Err(format!("{binary} {kind} does not serve:\n{text}"));
-            }
-            sleep(Duration::from_millis(50)).await;
-        }
-    }
-
     fn load(&self, tool: &str, args: &str, pids: &[u32]) -> Load {
         Load::of(tool, &Vec::from_iter(args.split(' ')), std::slice::from_ref(&self.address), pids)
     }

@@ -1,0 +1,63 @@
+//! Measures the CPU time and peak memory of running servers.
+
+use std::time::Duration;
+
+use nix::time::ClockId;
+use nix::unistd::Pid;
+
+use super::Outcome;
+use crate::usage;
+
+/// Both servers write their store after responding. This is longer than the interval at which they do.
+const QUIET_PERIOD: Duration = Duration::from_millis(120);
+/// A process that uses less CPU time in `QUIET_PERIOD` has finished its deferred work.
+const QUIET_CPU: Duration = Duration::from_millis(4);
+/// A server with many leases is never quiet.
+const MAX_PERIODS: usize = 15;
+
+#[derive(Clone, Copy, Default)]
+pub struct Usage {
+    pub cpu: Duration,
+    pub peak_mib: f64,
+}
+
+/// The CPU time of each process when the measurement began.
+pub struct Meter(Vec<(u32, Duration)>);
+
+impl Meter {
+    pub async fn start(pids: &[u32]) -> Outcome<Self> {
+        wait_until_quiet(pids).await?;
+        pids.iter().try_for_each(|pid| usage::reset_peak_memory(*pid))?;
+        Ok(Self(pids.iter().map(|pid| Ok((*pid, cpu_time(*pid)?))).collect::<Outcome<_>>()?))
+    }
+
+    /// Returns the sum over `pids`, including deferred work. A process that has started meanwhile counts in full.
+    pub async fn stop(self, pids: &[u32]) -> Outcome<Usage> {
+        wait_until_quiet(pids).await?;
+        let mut total = Usage::default();
+        for &pid in pids {
+            let before =
+                self.0.iter().find(|(known, _)| *known == pid).map_or(Duration::ZERO, |(_, cpu)| *cpu);
+            total.cpu += cpu_time(pid)? - before;
+            total.peak_mib += usage::memory_mib(pid)?.1;
+        }
+        Ok(total)
+    }
+}
+
+/// Returns the CPU time of a process to the nanosecond, also after its exit if it has not been reaped.
+pub fn cpu_time(pid: u32) -> Outcome<Duration> {
+    Ok(ClockId::pid_cpu_clock_id(Pid::from_raw(pid.try_into()?))?.now()?.into())
+}
+
+async fn wait_until_quiet(pids: &[u32]) -> Outcome {
+    let total = || pids.iter().map(|pid| cpu_time(*pid)).sum::<Outcome<Duration>>();
+    for _ in 0..MAX_PERIODS {
+        let before = total()?;
+        tokio::time::sleep(QUIET_PERIOD).await;
+        if total()? - before <= QUIET_CPU * pids.len().try_into()? {
+            break;
+        }
+    }
+    Ok(())
+}
