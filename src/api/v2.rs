@@ -1,10 +1,11 @@
-//! etcd's v2 HTTP API, implemented as a client of the v3 services. It owns no data, and has no commands of its own in
-//! the raft log. The front end checks hosts and origins, and cancels the `wait=true` requests of disconnected clients.
-//! docs/v2.md describes the API.
+//! etcd's v2 HTTP API, which reads the key space and writes through the v3 services. It owns no data, and has no
+//! commands of its own in the raft log. The front end checks hosts and origins, and cancels the `wait=true` requests of
+//! disconnected clients. docs/v2.md describes the API.
 
 mod access;
 mod error;
 mod expiry;
+mod listing;
 mod members;
 mod node;
 mod read;
@@ -26,12 +27,12 @@ use percent_encoding::percent_decode_str;
 use tokio::sync::Mutex;
 
 use crate::api::rpc::{AuthService, Caller, ClusterService, KvService, LeaseService};
-use crate::base::budget::{Account, Lane};
+use crate::base::budget::Account;
 use crate::client_error::ClientError;
 use crate::pipeline::watch::HubHandle;
 use error::{V2Error, V2Fault};
 use node::{KEYS, NodeEvent, NodePath};
-use request::KeyRequest;
+use request::{KeyRequest, NodeChange};
 
 pub use request::is_valid as is_valid_v2_request;
 
@@ -118,47 +119,38 @@ impl V2Api {
             return Err(V2Fault::InvalidField.of("a key must be UTF-8"));
         }
         let (path, request) = (NodePath::parse(key)?, KeyRequest::parse(head, body)?);
-        let mut permit = Account::of(&head.extensions).permit(Lane::Responses);
         loop {
             let user = self.log_in(head, caller).await?;
-            let event = match &request {
+            let response = match &request {
                 KeyRequest::Wait(wait) => {
                     let (index, events) = self.clone().wait(&user, path, *wait).await?;
                     return Ok(self.with_indexes(json(StatusCode::OK, V2Body::Events(events)), index));
                 }
-                KeyRequest::Get(get) => self.get(&user, &path, *get, &mut permit).await,
-                KeyRequest::Change(change) => self.change(&user, &path, change).await,
+                KeyRequest::Get(get) => {
+                    let read = self.get(&user, &path, *get).await;
+                    read.map(|(line, index)| {
+                        self.with_indexes(json(StatusCode::OK, V2Body::Whole(line)), index)
+                    })
+                }
+                KeyRequest::Change(change) => {
+                    let changed = self.change(&user, &path, change).await;
+                    changed.map(|event| self.change_response(event, head, change))
+                }
             };
-            match event {
+            match response {
                 // Users or roles have changed since the login, so the request had no effect. Log in again and retry.
                 Err(error) if error.is(ClientError::AuthOldRevision) => {}
-                event => return self.event_response(event?, head, &request).await,
+                response => return response,
             }
         }
     }
 
-    async fn event_response(
-        &self,
-        mut event: NodeEvent,
-        head: &Parts,
-        request: &KeyRequest,
-    ) -> Result<Response<V2Body>, V2Error> {
+    fn change_response(&self, mut event: NodeEvent, head: &Parts, change: &NodeChange) -> Response<V2Body> {
         let status = if event.is_creation() { StatusCode::CREATED } else { StatusCode::OK };
-        if head.method != Method::DELETE
-            && matches!(request, KeyRequest::Change(change) if change.omits_nodes)
-        {
+        if head.method != Method::DELETE && change.omits_nodes {
             (event.node, event.prev_node) = (None, None);
         }
-        let index = event.index;
-        let line = if event.node.as_ref().is_some_and(|node| !node.nodes.is_empty()) {
-            // A directory listing may be large, so encode it on a blocking thread.
-            tokio::task::spawn_blocking(move || event.line())
-                .await
-                .map_err(|error| V2Fault::Internal.of(error))?
-        } else {
-            event.line()
-        };
-        Ok(self.with_indexes(json(status, V2Body::Whole(line)), index))
+        self.with_indexes(json(status, V2Body::Whole(event.line())), event.index)
     }
 
     fn with_indexes(&self, mut response: Response<V2Body>, index: i64) -> Response<V2Body> {

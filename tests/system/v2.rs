@@ -2,6 +2,7 @@
 
 mod access;
 mod commands;
+mod listings;
 mod tree;
 
 use std::io::{Read, Write};

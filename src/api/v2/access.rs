@@ -72,6 +72,12 @@ impl V2Api {
         Ok(V2User { identity: Identity { user, revision: users.revision() }, users, audited, account })
     }
 
+    /// Checks that users and roles have not changed since `user` logged in, and that authentication has not been
+    /// enabled since. Otherwise, a read could use permissions that have been revoked.
+    pub(super) fn check_login(&self, user: &V2User) -> Result<(), ClientError> {
+        Ok(self.auth.guard.auth.now().check_user(&user.identity)?)
+    }
+
     /// Returns a root user for the server's internal requests.
     pub(super) fn internal_user(&self) -> V2User {
         let users = self.auth.guard.auth.now();

@@ -6,7 +6,8 @@ use tonic::{Code, Status};
 
 use super::{V2Body, json, line};
 use crate::base::prefix_quota;
-use crate::client_error::ClientError;
+use crate::client_error::{ClientError, read_error_status};
+use crate::state::mvcc;
 
 /// The kind of a v2 error. The discriminant is etcd's `errorCode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,5 +130,11 @@ impl From<Status> for V2Error {
 impl From<ClientError> for V2Error {
     fn from(error: ClientError) -> Self {
         Status::from(error).into()
+    }
+}
+
+impl From<mvcc::Error> for V2Error {
+    fn from(error: mvcc::Error) -> Self {
+        read_error_status(error).into()
     }
 }

@@ -2,6 +2,7 @@
 
 use super::V2Body;
 use super::error::V2Fault;
+use super::listing::ListingText;
 use super::node::{NodeAction, NodeEvent, NodePath, StoredNode, TreeNode};
 use crate::tests::golden::{assert_round_trip, assert_serializes};
 
@@ -29,32 +30,45 @@ fn stored_node() {
     );
 }
 
-#[test]
-fn node_event() {
-    let node = |path, nodes| TreeNode {
+fn node(path: &str) -> TreeNode {
+    TreeNode {
         key: NodePath::parse(path).expect("the path is valid"),
         value: Some("v".into()),
         dir: true,
         expiration: Some("e".into()),
         ttl: 1,
-        nodes,
         modified_index: 2,
         created_index: 3,
-    };
+    }
+}
+
+#[test]
+fn node_event() {
     let event = NodeEvent {
         action: NodeAction::Update,
-        node: Some(node("/a", vec![node("/a/b", vec![])])),
-        prev_node: Some(node("/c", vec![])),
+        node: Some(node("/a")),
+        prev_node: Some(node("/c")),
         index: 4,
     };
     assert_serializes(
         &event,
         r#"{"action":"update",
-            "node":{"key":"/a","value":"v","dir":true,"expiration":"e","ttl":1,"nodes":[
-                {"key":"/a/b","value":"v","dir":true,"expiration":"e","ttl":1,"modifiedIndex":2,"createdIndex":3}
-            ],"modifiedIndex":2,"createdIndex":3},
+            "node":{"key":"/a","value":"v","dir":true,"expiration":"e","ttl":1,"modifiedIndex":2,"createdIndex":3},
             "prevNode":{"key":"/c","value":"v","dir":true,"expiration":"e","ttl":1,"modifiedIndex":2,"createdIndex":3}}"#,
     );
+}
+
+#[test]
+fn listing() {
+    let mut text = ListingText::new(node("/a"), 0);
+    text.push(node("/a/b"));
+    let expected = concat!(
+        r#"{"action":"get","node":{"key":"/a","value":"v","dir":true,"expiration":"e","ttl":1,"nodes":["#,
+        r#"{"key":"/a/b","value":"v","dir":true,"expiration":"e","ttl":1,"modifiedIndex":2,"createdIndex":3}"#,
+        r#"],"modifiedIndex":2,"createdIndex":3}}"#,
+        "\n"
+    );
+    assert_eq!(text.finish(), expected);
 }
 
 #[test]

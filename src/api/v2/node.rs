@@ -14,7 +14,7 @@ use crate::wire::KeyValue;
 
 /// The prefix of all v2 nodes, both in URLs and in the store.
 pub(super) const KEYS: &str = "/v2/keys";
-/// The maximum depth of a path. A lookup reads two keys per level in one transaction, which is limited to 128
+/// The maximum depth of a path. A write creates all missing levels in one transaction, which is limited to 128
 /// operations by default.
 const MAX_DEPTH: usize = 60;
 const MAX_PATH_BYTES: usize = 4096;
@@ -27,7 +27,7 @@ impl NodePath {
     pub fn parse(text: &str) -> Result<Self, V2Error> {
         let names = text.split('/').filter(|name| !name.is_empty());
         let path = Self(names.flat_map(|name| ["/", name]).collect());
-        if path.depth() > MAX_DEPTH || path.0.len() > MAX_PATH_BYTES {
+        if !path.is_within_limits() {
             return Err(V2Fault::InvalidField
                 .of(format!("a key can have at most {MAX_DEPTH} levels and {MAX_PATH_BYTES} bytes")));
         }
@@ -39,8 +39,14 @@ impl NodePath {
     pub fn of_key(prefix: &str, key: &[u8]) -> Option<(Self, bool)> {
         let text = std::str::from_utf8(key).ok()?.strip_prefix(prefix)?;
         let name = text.strip_suffix('/').unwrap_or(text);
-        let path = Self::parse(name).ok().filter(|path| path.0 == name && !path.is_root())?;
-        Some((path, name != text))
+        let is_normalized =
+            name.as_bytes().strip_prefix(b"/")?.split(|byte| *byte == b'/').all(|name| !name.is_empty());
+        let path = Self(name.to_owned());
+        (is_normalized && path.is_within_limits()).then_some((path, name.len() < text.len()))
+    }
+
+    fn is_within_limits(&self) -> bool {
+        self.depth() <= MAX_DEPTH && self.0.len() <= MAX_PATH_BYTES
     }
 
     pub fn is_root(&self) -> bool {
@@ -48,7 +54,7 @@ impl NodePath {
     }
 
     pub fn depth(&self) -> usize {
-        self.0.matches('/').count()
+        self.0.bytes().filter(|byte| *byte == b'/').count()
     }
 
     pub fn parent(&self) -> Self {
@@ -58,7 +64,16 @@ impl NodePath {
     /// Returns the ancestors of this path from the top down, followed by the path itself. The root is omitted.
     pub fn levels(&self) -> impl Iterator<Item = Self> {
         let ends = self.0.match_indices('/').map(|(end, _)| end).chain([self.0.len()]);
-        ends.skip(1).map(|end| Self(self.0[..end].to_owned()))
+        ends.skip(1).map(|end| self.prefix(end))
+    }
+
+    /// Returns the first `bytes` of this path, which must end with a whole name.
+    pub fn prefix(&self, bytes: usize) -> Self {
+        Self(self.0[..bytes].to_owned())
+    }
+
+    pub fn is_child_of(&self, directory: &Self) -> bool {
+        self.0.rsplit_once('/').is_some_and(|(parent, _)| parent == directory.0)
     }
 
     pub fn is_below(&self, directory: &Self) -> bool {
@@ -72,11 +87,11 @@ impl NodePath {
     }
 
     pub fn file_key(&self) -> Bytes {
-        format!("{KEYS}{self}").into()
+        [KEYS, &self.0].concat().into_bytes().into()
     }
 
     pub fn dir_key(&self) -> Bytes {
-        self.subtree(KEYS).0
+        [KEYS, &self.0, "/"].concat().into_bytes().into()
     }
 
     pub fn key(&self, is_dir: bool) -> Bytes {
@@ -86,7 +101,7 @@ impl NodePath {
     /// Returns the key range, under `prefix`, of this directory and everything below it. In ASCII, the character after
     /// `/` is `0`.
     pub fn subtree(&self, prefix: &str) -> (Bytes, Bytes) {
-        (format!("{prefix}{self}/").into(), format!("{prefix}{self}0").into())
+        ["/", "0"].map(|last| Bytes::from([prefix, &self.0, last].concat())).into()
     }
 }
 
@@ -140,7 +155,7 @@ impl StoredNode {
     }
 }
 
-/// A node as it appears in responses.
+/// A node as it appears in responses. `listing` adds the children of a directory.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct TreeNode {
@@ -154,8 +169,6 @@ pub(super) struct TreeNode {
     pub expiration: Option<String>,
     #[serde(skip_serializing_if = "is_zero")]
     pub ttl: i64,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub nodes: Vec<TreeNode>,
     #[serde(skip_serializing_if = "is_zero")]
     pub modified_index: i64,
     #[serde(skip_serializing_if = "is_zero")]
@@ -177,7 +190,6 @@ impl TreeNode {
             dir,
             expiration: stored.expires_millis.and_then(rfc_3339),
             ttl: millis_left.saturating_add(999) / 1000,
-            nodes: Vec::new(),
             modified_index: index,
             created_index: stored.created.unwrap_or(index),
         }

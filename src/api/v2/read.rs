@@ -1,26 +1,45 @@
-//! Looks up v2 nodes and lists directories.
+//! Looks up v2 nodes and serves GET requests. Both read a snapshot of this member's key space directly, so the KV service
+//! checks no permissions for them.
 
-use std::iter::Peekable;
+use std::sync::Arc;
+
+use bytes::Bytes;
 
 use super::V2Api;
-use super::access::V2User;
+use super::access::{NodePermissions, V2User};
 use super::error::{V2Error, V2Fault};
-use super::node::{KEYS, NodeAction, NodeEvent, NodePath, TreeNode};
+use super::listing::Listing;
+use super::node::{KEYS, NodeAction, NodeEvent, NodePath, StoredNode, TreeNode};
 use super::request::NodeGet;
-use super::txn::{after, key_at, range};
-use crate::base::budget::{Permit, SMALL_BYTES};
-use crate::base::memory;
-use crate::client_error::ClientError;
-use crate::wire::etcdserverpb as pb;
+use crate::base::budget::{Lane, Permit, SMALL_BYTES};
+use crate::base::{long_work, memory};
+use crate::client_error::{ClientError, standby_diverged};
+use crate::state::mvcc::{self, Snapshot};
+use crate::wire::usage::Traffic;
 
-const PAGE_KEYS: i64 = 256;
 /// The maximum size of a directory listing, which is held in memory as a whole.
 const MAX_LISTING_BYTES: usize = 256 << 20;
-/// The maximum size of a page of a listing, unless it has only one key.
-const MAX_PAGE_BYTES: usize = 1 << 20;
-/// A read reserves this many times the size of its nodes. That covers the nodes and their JSON text, whose buffer grows
-/// by doubling.
+/// A read reserves this many times the size of its nodes. That covers their pairs, the decoded nodes and the JSON text.
 const COPIES: usize = 3;
+
+/// A GET request that is being served.
+struct Reading {
+    path: NodePath,
+    permissions: NodePermissions,
+    is_recursive: bool,
+    permit: Permit,
+    /// Whether the attempts run on a blocking thread, which a long listing requires.
+    is_long: bool,
+}
+
+/// The result of one attempt to serve a GET request.
+enum ReadAttempt {
+    /// The body of the response, and the index at which it was read.
+    Done(Bytes, i64),
+    /// The request must wait for this many bytes of memory.
+    NeedsMemory(usize),
+    NeedsBlockingThread,
+}
 
 /// The result of walking from the root to a path.
 pub(super) enum Lookup {
@@ -42,138 +61,137 @@ impl Lookup {
 }
 
 impl V2Api {
+    /// Returns the newest snapshot of this member. Fails if users or roles have changed since `user` logged in, and on
+    /// a standby (a permanent learner) whose data differs from the voters'.
+    pub(super) fn snapshot(&self, user: &V2User) -> Result<Snapshot, V2Error> {
+        if self.kv.consensus.progress().standby.has_diverged() {
+            return Err(standby_diverged().into());
+        }
+        let snapshot = self.kv.reader.snapshot();
+        self.check_login(user)?;
+        Ok(snapshot)
+    }
+
     /// Looks up a path at `revision`, or at the latest revision if that is 0. Also returns the latest revision.
-    pub(super) async fn look_up(
+    pub(super) fn look_up(
         &self,
         user: &V2User,
         path: &NodePath,
         revision: i64,
     ) -> Result<(Lookup, i64), V2Error> {
-        let keys: Vec<_> = path
-            .levels()
-            .flat_map(|level| [level.dir_key(), level.file_key()])
-            .map(|key| key_at(key, revision))
-            .collect();
-        let read = self.read(user, keys).await?;
-        let mut nodes = read.pairs.iter().filter_map(TreeNode::of);
-        let mut reached = TreeNode { dir: true, ..TreeNode::default() };
-        for level in path.levels() {
-            if !reached.dir {
-                return Ok((Lookup::BelowFile(reached.key), read.index));
-            }
-            match nodes.find(|node| node.key == level) {
-                Some(node) => reached = node,
-                None => return Ok((Lookup::Missing(level), read.index)),
-            }
-        }
-        Ok((Lookup::Found(reached), read.index))
+        let read = |snapshot: &Snapshot| Ok((walk_to(snapshot, path, revision)?, snapshot.revision().0));
+        Ok(self.kv.reader.read(self.snapshot(user)?, read)?)
     }
 
-    /// Returns the size of the file at `path` from the index, or 0 if there is none.
-    pub(super) fn file_bytes(&self, path: &NodePath) -> usize {
-        self.kv.reader.snapshot().pair_bytes(&path.file_key()).unwrap_or(0)
-    }
-
+    /// Returns the body of the response to a GET request, and the index at which it was read.
     pub(super) async fn get(
-        &self,
+        self: &Arc<Self>,
         user: &V2User,
         path: &NodePath,
-        get: NodeGet,
-        permit: &mut Permit,
-    ) -> Result<NodeEvent, V2Error> {
-        let permissions = user.may_read(path)?;
-        if get.needs_quorum {
+        NodeGet { is_recursive, needs_quorum }: NodeGet,
+    ) -> Result<(Bytes, i64), V2Error> {
+        let (permissions, permit) = (user.may_read(path)?, user.account.permit(Lane::Responses));
+        if needs_quorum {
             self.barrier().await?;
         }
-        loop {
-            let bytes = self.file_bytes(path);
-            if bytes > SMALL_BYTES {
-                permit.resize(COPIES * bytes).await?;
-            }
-            let (found, index) = self.look_up(user, path, 0).await?;
-            let mut node = found.node(index)?;
-            permissions.check(node.dir)?;
-            if node.dir {
-                match self.list(user, path, (get, index), permit).await {
-                    Err(error) if error.is(ClientError::Compacted) => continue,
-                    listed => attach_children(&mut node, &mut listed?.into_iter().peekable()),
-                }
-            }
-            return Ok(NodeEvent { action: NodeAction::Get, node: Some(node), prev_node: None, index });
-        }
+        let reading = Reading { path: path.clone(), permissions, is_recursive, permit, is_long: false };
+        let result = self.finish_reading(user, reading).await;
+        let read_bytes = result.as_ref().map_or(0, |(line, _)| line.len() as i64);
+        self.kv.metrics.ranges.inc();
+        self.kv.metrics.load().count(
+            &path.dir_key(),
+            None,
+            &Traffic { reads: 1, read_bytes, ..Traffic::default() },
+        );
+        result
     }
 
-    /// Returns the visible nodes below a directory, in the order of their v3 keys.
-    async fn list(
-        &self,
+    /// Repeats a read until it has the memory and the thread that it needs. Each attempt takes a new snapshot, so a
+    /// waiting request retains no old version of the index.
+    async fn finish_reading(
+        self: &Arc<Self>,
         user: &V2User,
-        path: &NodePath,
-        (get, revision): (NodeGet, i64),
-        permit: &mut Permit,
-    ) -> Result<Vec<TreeNode>, V2Error> {
-        let (dir_key, end) = path.subtree(KEYS);
-        let (mut from, mut nodes, mut bytes) = (after(&dir_key), Vec::new(), 0);
-        let max_bytes = memory::part(16, MAX_LISTING_BYTES);
-        let is_listed = |node: &TreeNode| {
-            node.key.is_visible_in(path) && (get.is_recursive || node.key.depth() == path.depth() + 1)
-        };
+        mut reading: Reading,
+    ) -> Result<(Bytes, i64), V2Error> {
         loop {
-            let (page, page_bytes) = self.page(pb::RangeRequest { revision, ..range((from, end.clone())) });
-            let needed = COPIES * max_bytes.min(bytes + page_bytes);
-            if needed > permit.bytes().max(SMALL_BYTES) && !permit.try_resize(needed) {
-                // A waiting permit covers nothing, so free the nodes, and start over with room to grow.
-                (from, nodes, bytes) = (after(&dir_key), Vec::new(), 0);
-                permit.resize((2 * needed).min(COPIES * max_bytes)).await?;
-                continue;
+            let attempt;
+            if reading.is_long {
+                let (api, user) = (self.clone(), user.clone());
+                let read =
+                    move || (api.snapshot(&user).and_then(|snapshot| reading.attempt(&snapshot)), reading);
+                (attempt, reading) = long_work::read(read).await?;
+            } else {
+                attempt = reading.attempt(&self.snapshot(user)?);
             }
-            let (limit, page) = (page.limit as usize, self.read(user, [page]).await?);
-            for pair in &page.pairs {
-                if let Some(node) = TreeNode::of(pair).filter(is_listed) {
-                    bytes += size_of::<TreeNode>() + pair.key.len() + pair.value.len();
-                    nodes.push(node);
-                }
+            match attempt {
+                Ok(ReadAttempt::Done(line, index)) => return Ok((line, index)),
+                Ok(ReadAttempt::NeedsMemory(bytes)) => reading.permit.resize(bytes).await?,
+                Ok(ReadAttempt::NeedsBlockingThread) => reading.is_long = true,
+                // A compaction has removed a pair of the snapshot, so read a newer one.
+                Err(error) if error.is(ClientError::Compacted) => {}
+                Err(error) => return Err(error),
             }
-            if bytes > max_bytes {
-                return Err(V2Fault::InvalidField.of(format!("the listing is larger than {max_bytes} bytes")));
-            }
-            let Some(last) = page.pairs.get(limit - 1) else { return Ok(nodes) };
-            from = match last.key[dir_key.len()..].iter().position(|byte| *byte == b'/') {
-                // The page ended inside a subdirectory. The listing is not recursive, so skip the rest of that
-                // subdirectory.
-                Some(slash) if !get.is_recursive => {
-                    [&last.key[..dir_key.len() + slash], b"0"].concat().into()
-                }
-                _ => after(&last.key),
-            };
-            drop(page);
-            tokio::task::yield_now().await;
-        }
-    }
-
-    /// Limits a range to the keys of one page, and returns it with the size of its pairs.
-    fn page(&self, range: pb::RangeRequest) -> (pb::RangeRequest, usize) {
-        let (snapshot, mut page) =
-            (self.kv.reader.snapshot(), pb::RangeRequest { limit: PAGE_KEYS, ..range });
-        loop {
-            let bytes = snapshot.range_bytes(&page);
-            if bytes <= MAX_PAGE_BYTES || page.limit == 1 {
-                return (page, bytes);
-            }
-            page.limit /= 2;
         }
     }
 }
 
-/// Builds the tree below `directory` from a flat list of nodes in key order. A node is dropped if a v3 client has
-/// deleted its parent.
-fn attach_children(directory: &mut TreeNode, rest: &mut Peekable<std::vec::IntoIter<TreeNode>>) {
-    while let Some(mut node) = rest.next_if(|node| node.key.is_below(&directory.key)) {
-        if node.dir {
-            attach_children(&mut node, rest);
+impl Reading {
+    fn attempt(&mut self, snapshot: &Snapshot) -> Result<ReadAttempt, V2Error> {
+        let (index, file_bytes) = (snapshot.revision().0, file_bytes(snapshot, &self.path));
+        if !self.try_reserve(file_bytes) {
+            return Ok(ReadAttempt::NeedsMemory(COPIES * file_bytes));
         }
-        if node.key.depth() == directory.key.depth() + 1 {
-            directory.nodes.push(node);
+        let node = walk_to(snapshot, &self.path, 0)?.node(index)?;
+        self.permissions.check(node.dir)?;
+        if !node.dir {
+            let event = NodeEvent { action: NodeAction::Get, node: Some(node), prev_node: None, index };
+            return Ok(ReadAttempt::Done(event.line(), index));
         }
+        let listing = Listing::new(snapshot, &self.path, self.is_recursive);
+        if !self.is_long && !listing.is_short() {
+            return Ok(ReadAttempt::NeedsBlockingThread);
+        }
+        let (bytes, max_bytes) = (listing.bytes(), memory::part(16, MAX_LISTING_BYTES));
+        if bytes > max_bytes {
+            return Err(V2Fault::InvalidField.of(format!("the listing is larger than {max_bytes} bytes")));
+        }
+        if !self.try_reserve(bytes) {
+            // The directory may grow during the wait, so wait for more than it needs now.
+            return Ok(ReadAttempt::NeedsMemory(COPIES * max_bytes.min(2 * bytes)));
+        }
+        Ok(ReadAttempt::Done(listing.line(node)?, index))
     }
-    directory.nodes.sort_by(|one, other| one.key.cmp(&other.key));
+
+    /// Reserves the memory to read nodes of `bytes` without waiting, and returns whether that succeeded.
+    fn try_reserve(&mut self, bytes: usize) -> bool {
+        bytes <= SMALL_BYTES || self.permit.try_resize(COPIES * bytes)
+    }
+}
+
+/// Returns the size of the file at `path` from the index, or 0 if there is none.
+pub(super) fn file_bytes(snapshot: &Snapshot, path: &NodePath) -> usize {
+    snapshot.pair_bytes(&path.file_key()).unwrap_or(0)
+}
+
+/// Walks from the root to `path` in the index, and reads only the pair of the node itself.
+fn walk_to(snapshot: &Snapshot, path: &NodePath, revision: i64) -> Result<Lookup, mvcc::Error> {
+    let (dir_key, mut reached) = (path.dir_key(), None);
+    // The file key and the directory key of each level are prefixes of `dir_key`. They end before and after a slash.
+    let slashes = (KEYS.len() + 1..dir_key.len()).filter(|position| dir_key[*position] == b'/');
+    for slash in slashes {
+        let level = || path.prefix(slash - KEYS.len());
+        reached = match snapshot.locate(&dir_key[..=slash], revision)? {
+            Some(directory) => Some((directory, true)),
+            None => match snapshot.locate(&dir_key[..slash], revision)? {
+                Some(file) if slash + 1 == dir_key.len() => Some((file, false)),
+                Some(_) => return Ok(Lookup::BelowFile(level())),
+                None => return Ok(Lookup::Missing(level())),
+            },
+        };
+    }
+    let Some((pair, is_dir)) = reached else {
+        return Ok(Lookup::Found(TreeNode { dir: true, ..TreeNode::default() }));
+    };
+    let pair = snapshot.load([pair])?.remove(0);
+    Ok(Lookup::Found(TreeNode::new(path.clone(), is_dir, StoredNode::of(&pair.value), pair.mod_revision)))
 }

@@ -69,8 +69,8 @@ impl V2Api {
             |range| operation(Operation::RequestRange(pb::RangeRequest { serializable: true, ..range }));
         let success = ranges.into_iter().map(local).collect();
         let mut request = user.root_request(pb::TxnRequest { success, ..pb::TxnRequest::default() });
-        // Use the unlimited internal account. A directory listing holds the connection's memory for responses, so
-        // reading its pages on that account would deadlock.
+        // Use the unlimited internal account, because these reads serve the server's own checks and send nothing to a
+        // client.
         request.extensions_mut().insert(Account::internal().clone());
         self.run_txn(request).await
     }

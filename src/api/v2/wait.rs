@@ -57,7 +57,7 @@ impl V2Api {
         let since = if wait.since == 0 { index + 1 } else { i64::try_from(wait.since).unwrap_or(i64::MAX) };
         let is_watched_alone =
             |node: &TreeNode| permissions.allows(node.dir) && !(node.dir && wait.is_recursive);
-        let start_revision = self.start_revision(&path, since, is_watched_alone).await?;
+        let start_revision = self.start_revision(&path, since, is_watched_alone)?;
         let range_end = if wait.is_recursive { path.subtree(KEYS).1 } else { after(&path.dir_key()) };
         let options = WatchOptions { previous: true, ..WatchOptions::default() };
         let create = WatchCreate { key: path.file_key(), range_end, start_revision, id: 0, wants: options };
@@ -93,7 +93,7 @@ impl V2Api {
     /// If `since` has been compacted, the wait can still skip ahead, provided that its node did not change in the
     /// compacted revisions. That cannot be determined for the children of a directory or for a missing node, so those
     /// waits fail.
-    async fn start_revision(
+    fn start_revision(
         &self,
         path: &NodePath,
         since: i64,
@@ -106,7 +106,7 @@ impl V2Api {
             if since > compacted {
                 return Ok(since);
             }
-            match self.look_up(&self.internal_user(), path, compacted).await {
+            match self.look_up(&self.internal_user(), path, compacted) {
                 Ok((Lookup::Found(node), _)) if is_watched_alone(&node) && node.modified_index < since => {
                     return Ok(compacted + 1);
                 }
@@ -125,11 +125,11 @@ impl V2Api {
     /// event reports that directory.
     async fn deletion(&self, path: &NodePath, index: i64) -> Result<NodeEvent, V2Error> {
         let user = self.internal_user();
-        let top = match self.look_up(&user, path, index).await?.0 {
+        let top = match self.look_up(&user, path, index)?.0 {
             Lookup::Missing(top) => top,
             _ => path.clone(),
         };
-        let old = self.look_up(&user, &top, index - 1).await?.0.node(index)?;
+        let old = self.look_up(&user, &top, index - 1)?.0.node(index)?;
         let markers = self.read(&user, [key_at(DELETION_MARKER.into(), index)]).await?.pairs;
         let marker = markers.first().filter(|marker| marker.mod_revision == index);
         let action =

@@ -8,7 +8,7 @@ use super::access::{NodePermissions, V2User};
 use super::error::{V2Error, V2Fault};
 use super::expiry::{delete_directory, set_timer};
 use super::node::{KEYS, NodeAction, NodeEvent, NodePath, StoredNode, TreeNode, now_millis};
-use super::read::Lookup;
+use super::read::{Lookup, file_bytes};
 use super::request::NodeChange;
 use super::txn::{TxnResult, after, delete, exists, is_absent, modified_at, modified_before, put, range};
 use crate::base::budget::{Lane, SMALL_BYTES};
@@ -66,7 +66,7 @@ impl V2Api {
         self.barrier().await?;
         // The response repeats the old and the new value, so wait until such a response fits. The memory is not kept,
         // because the write may have to wait for pools that come earlier in the order.
-        let response_bytes = self.file_bytes(path) + change.value.len();
+        let response_bytes = file_bytes(&self.kv.reader.snapshot(), path) + change.value.len();
         if response_bytes > SMALL_BYTES {
             drop(user.account.take(Lane::Responses, response_bytes).await?);
         }
@@ -77,7 +77,7 @@ impl V2Api {
             path.clone()
         };
         let permissions = user.may_change(&path)?;
-        let (found, index) = self.look_up(user, &path, 0).await?;
+        let (found, index) = self.look_up(user, &path, 0)?;
         // Another writer may have taken the name that was generated for this in-order key since it was chosen.
         if change.is_in_order && index >= next_index && matches!(found, Lookup::Found(_)) {
             return Ok(None);

@@ -85,11 +85,6 @@ impl ReadCost {
 }
 
 impl Snapshot {
-    /// Returns an upper bound for the size of the pairs that a range loads. Examines each of its keys in the index.
-    pub(crate) fn range_bytes(&self, request: &RangeRequest) -> usize {
-        self.source().sorted_bytes(request)
-    }
-
     /// Estimates how many keys a compare reads.
     pub(crate) fn estimate_compare(&self, compare: &Compare) -> u64 {
         let (key, range_end) = (compare.key.clone(), compare.range_end.clone());
