@@ -8,8 +8,10 @@ mod expiry;
 mod listing;
 mod members;
 mod node;
+mod posts;
 mod read;
 mod request;
+mod ttl;
 mod txn;
 mod wait;
 mod write;
@@ -32,6 +34,7 @@ use crate::client_error::ClientError;
 use crate::pipeline::watch::HubHandle;
 use error::{V2Error, V2Fault};
 use node::{KEYS, NodeEvent, NodePath};
+use posts::PostRound;
 use request::{KeyRequest, NodeChange};
 
 pub use request::is_valid as is_valid_v2_request;
@@ -49,6 +52,13 @@ pub(crate) struct V2Api {
     /// Serializes the retries of writers whose transaction lost a race. If they retried concurrently, all but one would
     /// lose again each time.
     pub retries: Mutex<()>,
+    pub shared: Arc<V2Shared>,
+}
+
+/// The state of the v2 API that all threads of a member share.
+#[derive(Default)]
+pub(crate) struct V2Shared {
+    posts: PostRound,
 }
 
 /// The body of a v2 response.

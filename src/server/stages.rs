@@ -41,6 +41,7 @@ use crate::api::front::listener::{self, ServiceListener, Workers};
 use crate::api::front::not_serving::ServingState;
 use crate::api::front::startup_probes::StartupProbes;
 use crate::api::rpc;
+use crate::api::v2::V2Shared;
 use crate::base::budget::Budget;
 use crate::base::ids::{LogIndex, MemberId, Revision};
 use crate::base::reply_queue::Outbox;
@@ -90,6 +91,7 @@ pub struct Stages {
     snapshots: Arc<Semaphore>,
     tokens: Tokens,
     passwords: Passwords,
+    v2: Arc<V2Shared>,
     budget: Arc<Budget>,
     metrics: Metrics,
     observers: Observers,
@@ -188,6 +190,7 @@ pub(super) fn start(
         snapshots: Arc::new(Semaphore::new(rpc::MAX_SNAPSHOTS)),
         tokens,
         passwords: Passwords::new(config.auth.bcrypt_cost),
+        v2: Arc::default(),
         budget: budget(&metrics),
         metrics,
         observers,
@@ -402,7 +405,9 @@ impl Stages {
             }
         }
         if config.listen.v2 {
-            jobs.spawn(self.services(config, &self.for_one_thread()).v2_api().expire_directories());
+            jobs.spawn(
+                self.services(config, &self.for_one_thread()).v2_api(self.v2.clone()).expire_directories(),
+            );
         }
         if let Some(keep) = config.auto_compaction {
             jobs.spawn(background::auto_compact::run(keep, self.reader.clone(), self.consensus.clone()));

@@ -4,6 +4,7 @@ mod row;
 mod tonic_streams;
 
 use std::future::ready;
+use std::sync::Arc;
 
 use http::{Request, Response};
 use tonic::body::Body;
@@ -14,7 +15,7 @@ use super::streamed_body;
 use super::unary_calls::respond;
 use crate::api::rpc;
 use crate::api::rpc::Rule::{self, Admin, ByRequest, Public, User};
-use crate::api::v2::V2Api;
+use crate::api::v2::{V2Api, V2Shared};
 use crate::wire::MessageDecoder;
 use crate::wire::console::names_server::Names;
 use crate::wire::console::objects_server::Objects;
@@ -156,9 +157,9 @@ pub(super) fn row_of(path: &str) -> Option<&'static RpcRow> {
 
 impl Services {
     /// Creates the v2 API on top of the gRPC services.
-    pub(crate) fn v2_api(&self) -> V2Api {
+    pub(crate) fn v2_api(&self, shared: Arc<V2Shared>) -> V2Api {
         let Self { kv, lease, cluster, auth, watch, .. } = self.clone();
-        V2Api { kv, lease, cluster, auth, hub: watch.hub, retries: tokio::sync::Mutex::default() }
+        V2Api { kv, lease, cluster, auth, hub: watch.hub, retries: tokio::sync::Mutex::default(), shared }
     }
 
     /// Clients may open a stream for each renewal, as etcd's `KeepAliveOnce` does, so this bypasses tonic's server.
