@@ -5,6 +5,7 @@ mod commands;
 mod listings;
 mod posts;
 mod tree;
+mod ttls;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
