@@ -8,6 +8,7 @@ mod expiry;
 mod listing;
 mod members;
 mod node;
+mod passwords;
 mod posts;
 mod read;
 mod request;
@@ -34,6 +35,7 @@ use crate::client_error::ClientError;
 use crate::pipeline::watch::HubHandle;
 use error::{V2Error, V2Fault};
 use node::{KEYS, NodeEvent, NodePath};
+use passwords::AcceptedPasswords;
 use posts::PostRound;
 use request::{KeyRequest, NodeChange};
 
@@ -59,6 +61,7 @@ pub(crate) struct V2Api {
 #[derive(Default)]
 pub(crate) struct V2Shared {
     posts: PostRound,
+    passwords: AcceptedPasswords,
 }
 
 /// The body of a v2 response.

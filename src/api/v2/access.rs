@@ -17,6 +17,7 @@ use tonic::{Request, Status};
 use super::V2Api;
 use super::error::{INSUFFICIENT_CREDENTIALS, V2Error, V2Fault};
 use super::node::{KEYS, NodePath};
+use super::passwords::PasswordDigest;
 use crate::api::rpc::Caller;
 use crate::base::budget::Account;
 use crate::client_error::ClientError;
@@ -66,7 +67,12 @@ impl V2Api {
             if known.options.is_some_and(|options| options.no_password) {
                 return Err(ClientError::AuthFailed.into());
             }
-            self.auth.check_password(&users, &user, &password, &caller.to_string()).await?;
+            let (accepted, digest) =
+                (&self.shared.passwords, PasswordDigest::new(&password, &known.password));
+            if !accepted.confirm(&user, &digest, users.revision()) {
+                self.auth.check_password(&users, &user, &password, &caller.to_string()).await?;
+                accepted.insert(&user, digest, users.revision());
+            }
         }
         audited.iter().for_each(|audited| audited.set_user(&user));
         Ok(V2User { identity: Identity { user, revision: users.revision() }, users, audited, account })

@@ -92,6 +92,52 @@ async fn users_have_only_their_v3_permissions() {
     }
 }
 
+/// Each change follows requests that the old password and permissions allowed.
+#[tokio::test]
+async fn changes_of_users_apply_to_the_next_request() {
+    let server = Server::start(decklog_program(), &["--enable-v2", "--bcrypt-cost=4"]).await;
+    let port = server.launch.client_port;
+    let ctl = |args: &str, input: &str| {
+        let mut command = Command::new(decklog_program());
+        command.args(["ctl", "--endpoints", &server.launch.client_url()]).args(args.split(' '));
+        assert_eq!(
+            CapturedProcess::run(&mut command, input, LIMIT).expect("it ends").code,
+            Some(0),
+            "{args}"
+        );
+    };
+    call(port, "PUT /keys/other value=1");
+    SETUP_CALLS.into_iter().for_each(|args| ctl(args, ""));
+    let steps: [(&str, &[&str], &str); 10] = [
+        ("", &["app:wrong", "app:", "app:word2", "app:secret", "root:word", "client:word"], "app:word"),
+        ("user passwd app --interactive=false", &["app:word"], "app:new"),
+        ("user revoke-role app part", &["app:new"], ""),
+        ("user grant-role app part", &["app:word"], "app:new"),
+        ("user delete app", &["app:new"], ""),
+        ("user add app:third", &["app:third"], ""),
+        ("user grant-role app part", &["app:new", "app:word"], "app:third"),
+        ("role revoke-permission part /v2/keys/other", &["app:third"], ""),
+        ("role grant-permission part readwrite /v2/keys/other", &[], "app:third"),
+        ("role delete part", &["app:third"], "root:secret"),
+    ];
+    for (change, refused, allowed) in steps {
+        if !change.is_empty() {
+            ctl(&format!("{change} --user=root:secret"), "new\n");
+        }
+        let allowed = Some(allowed).filter(|user| !user.is_empty()).map(|user| (user, 200));
+        // The second pass sends each refused login directly after an accepted one.
+        let first_pass = refused.iter().map(|user| (*user, 401)).chain(allowed);
+        let second_pass = refused.iter().flat_map(|user| [(*user, 401)].into_iter().chain(allowed));
+        for (user, status) in first_pass.chain(second_pass) {
+            let header = format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(user));
+            for line in ["GET /keys/other", "PUT /keys/other value=2"] {
+                let response = http_client::read(&mut send(port, line, &header)).expect(line);
+                assert_eq!(response.status, status, "after `{change}`: {user} {line}");
+            }
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_stream_ends_with_its_permission() {
     let server = Server::start(decklog_program(), &["--enable-v2", "--bcrypt-cost=4"]).await;
