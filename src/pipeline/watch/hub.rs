@@ -350,6 +350,10 @@ impl Hub {
         self.watchers[id.0].as_ref().is_some_and(|watcher| watcher.in_sync && watcher.start <= self.revision)
     }
 
+    fn watcher(&self, id: WatcherId) -> &Watcher {
+        self.watchers[id.0].as_ref().expect("the id is that of a live watcher")
+    }
+
     fn watcher_mut(&mut self, id: WatcherId) -> &mut Watcher {
         self.watchers[id.0].as_mut().expect("the id is that of a live watcher")
     }

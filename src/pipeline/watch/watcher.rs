@@ -49,6 +49,9 @@ pub(super) struct Watcher {
     /// is in sync, this is only a lower bound, because it has everything up to the hub's revision.
     pub next: Revision,
     pub in_sync: bool,
+    /// Below this revision, the watcher catches up by scanning the store, because selecting its changes in the index
+    /// has not paid off.
+    pub scans_until: Revision,
     /// Whether the watcher has had events since the last check for periodic progress notifications.
     pub got_events: bool,
     /// The events that were collected for the watcher but not yet sent.

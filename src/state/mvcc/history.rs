@@ -228,6 +228,17 @@ impl<'a> History<'a> {
         self.older.in_each_run(self.key).flatten().map(OldVersion::version).chain([self.newest])
     }
 
+    /// Returns the versions of the key at or above `revision`, oldest first.
+    pub fn versions_from(&self, revision: Revision) -> impl Iterator<Item = Version> + use<'a> {
+        let (older, key) = (self.older, self.key);
+        let newest = (self.newest.location.main >= revision).then_some(self.newest);
+        newest.into_iter().flat_map(move |newest| {
+            let runs = older.in_each_run(key);
+            let later = runs.flat_map(move |run| &run[run.partition_point(|old| old.main < revision)..]);
+            later.map(OldVersion::version).chain([newest])
+        })
+    }
+
     /// Returns the version visible at `revision`: the newest one at or below it, which may be a deletion.
     #[inline]
     pub fn at(&self, revision: Revision) -> Option<Version> {

@@ -2,6 +2,8 @@
 //! fsynced yet. A view is immutable. `apply` publishes new data by appending to the buffer and swapping the pointer to
 //! the newest view.
 
+mod selection;
+
 use std::collections::VecDeque;
 use std::ops::{ControlFlow, Deref};
 use std::sync::Arc;
@@ -318,13 +320,27 @@ impl Snapshot {
         through: Revision,
         visit: &mut dyn FnMut(Change) -> ControlFlow<()>,
     ) -> Result<Revision, Error> {
+        let through = through.min(self.view.revision);
+        let end = FullRevision::start_of(Revision(through.0 + 1));
+        self.walk_changes(from, through, visit, |walk| {
+            self.view.backend.changes(FullRevision::start_of(from), end, &mut |stored| walk.step(stored))
+        })
+    }
+
+    /// Visits the changes in `from..=through` that `read` passes to the walk, and returns the last revision that was
+    /// visited completely.
+    fn walk_changes(
+        &self,
+        from: Revision,
+        through: Revision,
+        visit: &mut dyn FnMut(Change) -> ControlFlow<()>,
+        read: impl FnOnce(&mut ChangeWalk<'_>) -> Result<(), Error>,
+    ) -> Result<Revision, Error> {
         if from < self.view.compacted {
             return Err(Error::Compacted);
         }
-        let through = through.min(self.view.revision);
         let mut walk = ChangeWalk { view: &self.view, visit, stop_after: None, failed: None };
-        let end = FullRevision::start_of(Revision(through.0 + 1));
-        self.view.backend.changes(FullRevision::start_of(from), end, &mut |stored| walk.step(stored))?;
+        read(&mut walk)?;
         if let Some(error) = walk.failed {
             return Err(error);
         }
@@ -347,8 +363,12 @@ struct ChangeWalk<'a> {
 }
 
 impl ChangeWalk<'_> {
+    fn ends_before(&self, at: FullRevision) -> bool {
+        self.stop_after.is_some_and(|last| at.main > last)
+    }
+
     fn step(&mut self, stored: &StoredChange) -> ControlFlow<()> {
-        if self.stop_after.is_some_and(|last| stored.at.main > last) {
+        if self.ends_before(stored.at) {
             return ControlFlow::Break(());
         }
         match Change::from_stored(stored) {

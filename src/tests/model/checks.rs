@@ -7,9 +7,9 @@ use rand::RngExt;
 
 use crate::base::ids::{FullRevision, Revision};
 use crate::state::mvcc::{
-    Change, ChangeKind, Error, RangeCursor, RangeOutput, RangeResult, Reader, Snapshot, TxnPath,
+    Change, ChangeKind, Error, KeyRange, RangeCursor, RangeOutput, RangeResult, Reader, Snapshot, TxnPath,
 };
-use crate::tests::model::naive::{Event, NaiveModel, Pin, ReadError, to_pair};
+use crate::tests::model::naive::{Event, NaiveModel, Pin, ReadError, in_range, to_pair};
 use crate::tests::model::operations::OpGenerator;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::request_op::Request;
@@ -93,6 +93,7 @@ impl HeldSnapshot {
         let at = ops.revision(naive);
         self.check_hash(naive, at);
         self.check_changes(naive, ops);
+        self.check_selected_changes(naive, ops);
         self.check_previous(naive, ops);
     }
 
@@ -197,6 +198,41 @@ impl HeldSnapshot {
             let before_last = found.iter().filter(|change| change.at.main.0 < done).count();
             assert!(before_last < limit, "the read continued after its limit: {}", context());
         }
+    }
+
+    /// Checks that the index selects exactly those changes of a scan that are in some random key ranges.
+    fn check_selected_changes(&self, naive: &NaiveModel, ops: &mut OpGenerator) {
+        let first = naive.compacted.max(1);
+        let from = Revision(ops.random.random_range(first - 1..=first + 3));
+        let through = Revision(ops.random.random_range(first - 1..=naive.revision() + 1));
+        let bounds: Vec<_> = (0..ops.random.random_range(1..4)).map(|_| ops.range_of_keys()).collect();
+        let ranges: Vec<_> = bounds.iter().map(|(key, range_end)| KeyRange::new(key, range_end)).collect();
+        let limits = [(); 2].map(|()| ops.random.random_range(1..12));
+        let Some(selected) = self.snapshot.select_changes(ranges.iter(), from..=through, 1000, limits[0])
+        else {
+            return;
+        };
+        let (mut found, mut expected) = (Vec::new(), Vec::new());
+        let done = selected.read(&mut |change| {
+            found.push(change);
+            if found.len() >= limits[1] { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        let context = format!("{:?}: {ranges:?} in {from}..={through}, limits {limits:?}", self.pin);
+        let done = match done {
+            Err(Error::Compacted) if from.0 <= naive.compacted && naive.compacted > self.pin.compacted => {
+                return;
+            }
+            Err(Error::Compacted) if from.0 < self.pin.compacted => return,
+            done => done.expect(&context),
+        };
+        let scanned = self.snapshot.changes(from, done, &mut |change| {
+            let is_selected = bounds.iter().any(|(key, range_end)| in_range(&change.key, key, range_end));
+            expected.extend(is_selected.then_some(change));
+            ControlFlow::Continue(())
+        });
+        assert_eq!((done, &found), (scanned.expect(&context), &expected), "{context}");
+        let is_limited = limits.iter().any(|limit| found.len() >= *limit);
+        assert!(is_limited || done == through.min(self.snapshot.revision()), "{context}");
     }
 
     /// Checks the previous key-value pair of a random change. It may be missing if a compaction has removed it.

@@ -4,6 +4,9 @@
 //! Every second slice serves the watcher that is least behind, preferably on a light stream (one with few unread
 //! events). A watcher with a short lag therefore does not wait for those that replay hours of history. The other slices
 //! serve the streams in round-robin order, so that none starves.
+//!
+//! A slice normally scans all changes. If its watchers have few keys and few changes, it selects those changes in the
+//! key index instead, and can then cover any number of revisions.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -16,7 +19,20 @@ use super::super::watcher::{StreamId, Watcher, WatcherId};
 use super::super::{HubResponse, QueuedResponse};
 use super::Hub;
 use crate::base::ids::Revision;
-use crate::state::mvcc::{self, KeyRange};
+use crate::state::mvcc::{self, Change, KeyRange};
+
+/// A slice may examine this many keys in the index for each change that it may scan.
+const KEYS_PER_CHANGE: usize = 16;
+/// A slice may select only one change in the index for this many that it may scan, because each may need its own block.
+const CHANGES_PER_SELECTED: usize = 4;
+
+/// The result of one store read for watchers that are behind.
+struct Slice {
+    /// The watchers, each with its next revision, for which `changes` lacks nothing up to `through`.
+    group: Vec<(Revision, WatcherId)>,
+    changes: Vec<Change>,
+    through: Revision,
+}
 
 impl Hub {
     /// Reads one slice of changes from the store, and delivers it to watchers that are behind and whose streams have
@@ -29,26 +45,15 @@ impl Hub {
         let Some((from, stream)) = self.next_slice() else {
             return Ok(());
         };
-        let (limits, mut changes, mut bytes) = (self.options.limits, Vec::new(), 0);
-        // The store may be ahead of the hub. Stop at the hub's revision, because later changes arrive in batches.
-        let read = self.reader.snapshot().changes(from, self.revision, &mut |change| {
-            bytes += change.pair.as_bytes().len();
-            changes.push(change);
-            let enough = changes.len() >= limits.changes_per_slice || bytes >= limits.bytes_per_slice;
-            if enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        });
-        let through = match read {
-            Ok(through) => through,
+        let Slice { group, changes, through } = match self.read_slice(from, stream) {
+            Ok(slice) => slice,
             Err(mvcc::Error::Compacted) => {
                 self.cancel_compacted(stream);
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
-        // A store read that reaches the hub's revision also serves lagging watchers that need a later revision, and
-        // puts them back in sync.
-        let last = if through < self.revision { through } else { Revision(i64::MAX) };
-        let (group, mut index) = (self.ready_watchers(stream, from..=last), WatcherIndex::default());
+        let mut index = WatcherIndex::default();
         let cohorts = self.cohorts(&group);
         for cohort in &cohorts {
             index.insert(&self.watcher_mut(cohort[0]).range, cohort[0]);
@@ -69,6 +74,39 @@ impl Hub {
             self.advance(id, next, undelivered.unwrap_or(end));
         }
         Ok(())
+    }
+
+    /// Reads the slice that starts at `from`, for the watchers of `stream` and for others that can share it. The store
+    /// may be ahead of the hub, so the slice stops at the hub's revision: later changes arrive in batches.
+    fn read_slice(&mut self, from: Revision, stream: StreamId) -> Result<Slice, mvcc::Error> {
+        let (limits, mut changes, mut bytes) = (self.options.limits, Vec::new(), 0);
+        let mut collect = |change: Change| {
+            bytes += change.pair.as_bytes().len();
+            changes.push(change);
+            let enough = changes.len() >= limits.changes_per_slice || bytes >= limits.bytes_per_slice;
+            if enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        let after = |revisions: usize| Revision(from.0.saturating_add_unsigned(revisions as u64));
+        let snapshot = self.reader.snapshot();
+        // These watchers could share a scan, so if one of them needs the scan, the index saves nothing.
+        let nearby = self.ready_watchers(stream, from..=after(limits.changes_per_slice));
+        let watchers = nearby.iter().map(|(_, id)| self.watcher(*id));
+        if watchers.clone().all(|watcher| watcher.scans_until <= from) {
+            let keys = limits.changes_per_slice * KEYS_PER_CHANGE;
+            let max_changes = limits.changes_per_slice.div_ceil(CHANGES_PER_SELECTED);
+            let ranges = watchers.map(|watcher| &watcher.range);
+            if let Some(selected) = snapshot.select_changes(ranges, from..=self.revision, keys, max_changes) {
+                let through = selected.read(&mut collect)?;
+                return Ok(Slice { group: nearby, changes, through });
+            }
+            // Scan one revision for each key that the attempt may have examined, so that failed attempts cost little.
+            nearby.iter().for_each(|(_, id)| self.watcher_mut(*id).scans_until = after(keys));
+        }
+        let through = snapshot.changes(from, self.revision, &mut collect)?;
+        // A scan that reaches the hub's revision also serves lagging watchers that need a later revision, and puts them
+        // back in sync.
+        let last = if through < self.revision { through } else { Revision(i64::MAX) };
+        Ok(Slice { group: self.ready_watchers(stream, from..=last), changes, through })
     }
 
     /// Chooses the next store read, and returns its first revision and the stream that it serves. Alternates between

@@ -10,7 +10,7 @@ use crate::base::budget::Account;
 use crate::base::ids::LeaseId;
 use crate::base::reply_queue::ReplyQueue;
 use crate::pipeline::watch::{Delivery, HubLimits, WatchCreate, WatchOptions, WatchRefusal};
-use crate::state::mvcc::{Keyspace, Publication};
+use crate::state::mvcc::{KeyRange, Keyspace, Publication};
 use crate::storage::MemoryStore;
 
 const OPTIONS: HubOptions =
@@ -249,4 +249,30 @@ fn a_burst_of_watchers_leaves_only_small_slots() {
     }
     assert!(ids.into_iter().all(|id| hub.remove(StreamId(1), id)));
     assert!(size_of_val(&hub.watchers[..]) < 100_000 && hub.index.key_capacity() <= 1024);
+}
+
+/// A scan of this history would take ten slices. Three changes per revision make the index's limit fall inside one.
+#[test]
+fn a_watcher_of_few_keys_skips_the_changes_of_others() {
+    let mut keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
+    let mut expected = Vec::new();
+    for revision in 2..20_000 {
+        let mut write = keyspace.write();
+        if revision % 100 == 0 {
+            for key in ["rare/b", "rare/a"] {
+                write.put(key.into(), Bytes::new(), LeaseId(0));
+            }
+            write.delete_range(&KeyRange::One("rare/b".into()));
+            expected.extend([revision; 3]);
+        }
+        write.put("other".into(), Bytes::new(), LeaseId(0));
+    }
+    keyspace.publish();
+    let mut hub = Hub::new(keyspace.reader(), OPTIONS, Stats::default(), Instant::now());
+    let mut responses = open(&mut hub, 1, 0, 0);
+    let (key, range_end, wants) = ("rare/".into(), "rare0".into(), WatchOptions::default());
+    request(&mut hub, StreamCommand::Create(WatchCreate { key, range_end, start_revision: 1, id: 0, wants }));
+    (0..2).for_each(|_| hub.catch_up().expect("read"));
+    assert!(!hub.can_catch_up());
+    assert_eq!(revisions(&mut hub, &mut responses), expected);
 }

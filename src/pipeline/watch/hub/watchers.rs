@@ -63,6 +63,7 @@ impl Hub {
             start,
             next: Revision(next),
             in_sync: next > self.revision.0,
+            scans_until: Revision(0),
             got_events: false,
             events: CollectedEvents::default(),
             first_unsent: Revision(0),

@@ -185,3 +185,32 @@ fn compacted_previous_pair_is_not_corruption() {
     while compaction.step(100).expect("removed") {}
     assert!(matches!(keyspace.reader().snapshot().previous(b"key-00000", Revision(3)), Ok(None)));
 }
+
+/// A key is put and deleted within one revision, and a compaction at that revision removes the put during the read.
+#[test]
+fn a_selected_change_that_a_compaction_removes_is_not_corruption() {
+    let (store, mut keyspace) = key_space();
+    let (reader, range) = (keyspace.reader(), KeyRange::One("gone".into()));
+    let mut command = keyspace.write();
+    command.put("gone".into(), "new".into(), LeaseId(0));
+    command.delete_range(&range);
+    drop(command);
+    put(&mut keyspace, 10);
+    persist(&*store, &keyspace.write_buffer(), &keyspace.publish());
+    let before = reader.snapshot();
+    keyspace.compact(2).expect("compacted");
+    keyspace.publish();
+    let mut compaction = Compaction::begin(&reader);
+    while compaction.step(100).expect("removed") {}
+    let kinds = |snapshot: &Snapshot| {
+        let selected = snapshot.select_changes([&range].into_iter(), Revision(2)..=Revision(12), 10, 10);
+        let mut kinds = Vec::new();
+        let read = selected.expect("the key has few changes").read(&mut |change| {
+            kinds.push(change.kind);
+            ControlFlow::Continue(())
+        });
+        read.map(|_| kinds)
+    };
+    assert!(matches!(kinds(&before), Err(Error::Compacted)));
+    assert_eq!(kinds(&reader.snapshot()).expect("read"), [ChangeKind::Delete]);
+}
