@@ -149,9 +149,14 @@ impl Hub {
     }
 
     /// Returns whether no watcher is behind, no response is pending, and the last batch had events for only a few
-    /// watchers. `apply` may then deliver the next batch on its own thread.
+    /// watchers. `apply` may then deliver the next batch, and a stream may handle its request, on its own thread.
     pub fn is_idle(&self) -> bool {
         !self.is_waiting_for_capacity() && self.last_batch_watchers <= FEW_WATCHERS
+    }
+
+    /// Returns whether the hub's thread has work, or a timer to restart, that cannot wait for the next message.
+    pub(super) fn needs_tick(&self) -> bool {
+        self.is_waiting_for_capacity() || self.is_closing() || self.restarts_progress
     }
 
     /// Returns when the next periodic progress notifications are due, or `None` if no watcher has opted in.

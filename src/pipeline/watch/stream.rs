@@ -2,12 +2,14 @@
 //! responses, through a bounded queue in each direction.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
+use super::hub::Hub;
 use super::thread::{HubEvent, Request, StreamCommand};
 use super::watcher::{StreamId, StreamState, Unread};
 use super::{Delivery, HubStats, QueuedResponse, Stats, WatchCreate, WatchRefusal};
@@ -23,6 +25,9 @@ const MAX_UNRELEASED_BYTES: usize = 64 << 10;
 /// The handle through which the RPC services open watch streams. Cheap to clone.
 #[derive(Clone)]
 pub struct HubHandle {
+    /// The hub itself, for requests that find it idle. The reference is weak, because streams end when the hub is
+    /// dropped.
+    pub(super) hub: Weak<Mutex<Hub>>,
     pub(super) events: Sender<HubEvent>,
     /// Limits the number of requests from all streams in the hub's inbox.
     pub(super) request_permits: Arc<Semaphore>,
@@ -71,6 +76,20 @@ impl HubHandle {
             return Err(HubStopped);
         };
         let request = Request { stream, command, stream_permit, _inbox_permit: Some(inbox_permit) };
+        // Handling the request here is cheaper than waking the hub's thread. The inbox must be empty, so that the
+        // request does not overtake an earlier one of its stream.
+        if let Some(hub) = self.hub.upgrade()
+            && let Some(mut hub) = hub.try_lock()
+            && self.events.is_empty()
+            && hub.is_idle()
+        {
+            hub.request(request);
+            hub.send();
+            if hub.needs_tick() {
+                self.events.send_unbounded(HubEvent::Wake);
+            }
+            return Ok(());
+        }
         self.events.try_send(HubEvent::Request(request)).map_err(|error| {
             tracing::debug!(refused = %error, "the hub does not accept the request");
             HubStopped

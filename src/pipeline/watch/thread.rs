@@ -55,7 +55,7 @@ pub(super) enum HubEvent {
     /// A received snapshot has replaced the state. The changes that it skipped were never published.
     SnapshotInstalled,
     /// Only wakes the hub's thread. `apply` sends it after delivering a batch itself that left watchers behind, and
-    /// after dropping a batch because the inbox was full.
+    /// after dropping a batch because the inbox was full. A stream sends it after handling a request that left work.
     Wake,
     /// `apply` has stopped, so no more changes will arrive.
     Stop,
@@ -193,6 +193,7 @@ pub fn connect(reader: Reader, options: HubOptions) -> (HubThread, HubInput, Hub
         last_revision: reader.revision(),
     };
     let handle = HubHandle {
+        hub: Arc::downgrade(&hub),
         events: sender,
         request_permits: Arc::new(Semaphore::new(MAX_QUEUED_REQUESTS)),
         next_stream: Arc::new(AtomicU64::new(1)),

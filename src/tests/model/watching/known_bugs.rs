@@ -121,6 +121,20 @@ fn progress_follows_the_events_of_its_revision() {
     assert_eq!(stream.read(), ["0: 3 4 5", "p5"]);
 }
 
+/// Requests must not wait for the hub's thread while it is idle, and must not overtake those that wait for it.
+#[test]
+fn an_idle_hub_responds_without_its_thread() {
+    let mut test = TestHub::new(9);
+    let mut stream = test.open();
+    stream.watch(0);
+    assert_eq!(stream.read(), ["c0"]);
+    test.apply([put("a")]);
+    stream.watch(0);
+    assert!(stream.read().is_empty());
+    test.run_hub();
+    assert_eq!(stream.read(), ["0: 2", "c1"]);
+}
+
 /// etcd issue 17529: events were dropped when a slow client's queue was full.
 #[test]
 fn a_slow_client_receives_all_events() {
