@@ -11,6 +11,7 @@
 mod access;
 mod blocks;
 mod btrfs;
+mod change_list;
 pub mod checksum;
 pub mod datadir;
 pub(crate) mod device;
@@ -32,6 +33,7 @@ use bytes::Bytes;
 
 pub use access::check_writable;
 pub use blocks::fuzzing;
+pub(crate) use change_list::{ChangeList, ListedChange};
 pub use engine::panics_are_caught_here;
 pub(crate) use etcd_versions::EtcdVersions;
 pub(crate) use hang_detector::{HangDetector, WatchedThread};

@@ -1,26 +1,27 @@
 //! Exports the replicated state as an etcd database file, while writes continue. The meta pages at the start of the
-//! file depend on its last pages, so streaming an export reads the state twice. That is cheaper than writing a
-//! temporary copy to a busy disk.
+//! file depend on its last pages, so streaming an export first lays out the file from the lengths in the key index.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::OnceLock;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use prost::Message;
 use serde_json::{Map, Value, json};
+use smallvec::SmallVec;
 
 use super::bbolt::{BucketWriter, Layout, Page, PageWriter};
 use super::minor_version;
 use crate::base::ids::{FullRevision, Revision};
+use crate::base::yielding::YieldCounter;
 use crate::state::alarm;
 use crate::state::auth::UserDirectory;
 use crate::state::command::etcd::names;
 use crate::state::lease::{MISSING_TTL, StoredLease};
-use crate::state::mvcc::etcd_pair;
 use crate::state::snapshot::{Error, SnapshotSource};
-use crate::storage::{self, Table};
+use crate::storage::{self, ChangeList, Table};
 use crate::wire::etcdserverpb::Member;
 
 /// The buckets of etcd 3.7, sorted. etcd requires all of them.
@@ -58,6 +59,8 @@ pub(super) struct Lease {
 
 pub struct Export {
     state: SnapshotSource,
+    /// The changes of `state`, listed on first use.
+    changes: OnceLock<ChangeList>,
     cluster_version: Option<String>,
     storage_version: Option<String>,
     /// Whether to export the remaining TTLs of lease checkpoints. An etcd member that runs without lease checkpoints
@@ -72,6 +75,7 @@ impl Export {
     pub fn new(capture: SnapshotSource) -> Self {
         Self {
             state: capture,
+            changes: OnceLock::new(),
             cluster_version: None,
             storage_version: Some(STORAGE_VERSION.to_owned()),
             has_checkpoints: true,
@@ -85,13 +89,14 @@ impl Export {
         let is_stored = |version: &String| minor_version(version) >= minor_version(STORAGE_VERSION);
         Self {
             state,
+            changes: OnceLock::new(),
             storage_version: cluster_version.clone().filter(is_stored),
             cluster_version,
             has_checkpoints: false,
         }
     }
 
-    /// Writes the database into the empty `file` and fsyncs it, reading the state only once. Calls `written` with the
+    /// Writes the database into the empty `file` and fsyncs it. Calls `written` with the
     /// number of bytes written so far. Returns the size of the database.
     ///
     /// # Errors
@@ -115,12 +120,18 @@ impl Export {
         Ok(layout.bytes())
     }
 
-    /// Reads the whole state once to compute the contents of bbolt's meta pages, which start the file.
+    /// Computes the contents of bbolt's meta pages, which start the file, without reading the values.
     ///
     /// # Errors
     /// `Expired`, and disk errors.
     pub fn layout(&self) -> Result<Layout, Error> {
-        self.pages(&mut |_, _| Ok(()))
+        let (changes, steps) = (self.changes()?, YieldCounter::new(true));
+        self.pages(&mut |_, _| Ok(()), |bucket, writer| {
+            changes.iter().try_for_each(|change| {
+                steps.step();
+                bucket.add_placeholder(&revision_key(change.at, change.tombstone), change.pair_bytes, writer)
+            })
+        })
     }
 
     /// Passes every encoded page that follows the meta pages to `emit`, in file order.
@@ -128,39 +139,47 @@ impl Export {
     /// # Errors
     /// `Expired`, a disk error, or an error from `emit`.
     pub fn write(&self, emit: &mut dyn FnMut(Vec<u8>) -> Result<(), Error>) -> Result<Layout, Error> {
-        self.pages(&mut |number, page| emit(page.encode(number)))
+        let mut listed = self.changes()?.iter();
+        self.pages(&mut |number, page| emit(page.encode(number)), |bucket, writer| {
+            loop {
+                let changes = self.state.read_listed(&mut listed)?;
+                if changes.is_empty() {
+                    return Ok(());
+                }
+                for change in changes {
+                    bucket.add(&revision_key(change.at, change.tombstone), change.pair, writer)?;
+                }
+            }
+        })
     }
 
-    fn pages(&self, emit: &mut PageSink<'_>) -> Result<Layout, Error> {
+    fn changes(&self) -> Result<&ChangeList, Error> {
+        if let Some(changes) = self.changes.get() {
+            return Ok(changes);
+        }
+        let changes = self.state.list_changes()?;
+        Ok(self.changes.get_or_init(|| changes))
+    }
+
+    /// Builds all pages. `add_changes` fills the `key` bucket.
+    fn pages(
+        &self,
+        emit: &mut PageSink<'_>,
+        mut add_changes: impl FnMut(&mut BucketWriter, &mut PageWriter<'_, Error>) -> Result<(), Error>,
+    ) -> Result<Layout, Error> {
         let mut writer = PageWriter::new(emit);
         let mut roots = Vec::with_capacity(BUCKETS.len());
         for name in BUCKETS {
             let mut bucket = BucketWriter::default();
             if name == KEYS {
-                self.add_changes(&mut bucket, &mut writer)?;
+                add_changes(&mut bucket, &mut writer)?;
             }
             for (key, value) in self.entries(name)? {
-                bucket.add(key, value, &mut writer)?;
+                bucket.add(&key, value, &mut writer)?;
             }
             roots.push((name, bucket.finish(&mut writer)?));
         }
         writer.finish(&roots)
-    }
-
-    fn add_changes(
-        &self,
-        bucket: &mut BucketWriter,
-        writer: &mut PageWriter<'_, Error>,
-    ) -> Result<(), Error> {
-        let mut from = Some(FullRevision::default());
-        while let Some(at) = from {
-            let slice = self.state.changes(at)?;
-            for change in slice.changes {
-                bucket.add(revision_key(change.at, change.tombstone), etcd_pair(&change).clone(), writer)?;
-            }
-            from = slice.next;
-        }
-        Ok(())
     }
 
     /// Returns the sorted entries of a bucket. Returns none for the `key` bucket, whose entries are streamed instead.
@@ -230,7 +249,7 @@ impl Export {
         meta.extend(version_entry("storageVersion", self.storage_version.as_ref()));
         let (_, compacted) = self.state.revisions();
         if compacted >= Revision(0) {
-            let compacted = revision_key(FullRevision::start_of(compacted), false);
+            let compacted = Bytes::copy_from_slice(&revision_key(FullRevision::start_of(compacted), false));
             meta.push(("scheduledCompactRev".into(), compacted.clone()));
             meta.push(("finishedCompactRev".into(), compacted));
         }
@@ -239,15 +258,12 @@ impl Export {
 }
 
 /// Encodes a key of etcd's `key` bucket: the main revision, `_`, the sub revision, and `t` for a tombstone.
-fn revision_key(at: FullRevision, is_tombstone: bool) -> Bytes {
-    let mut key = BytesMut::with_capacity(18);
-    key.put_i64(at.main.0);
-    key.put_u8(b'_');
-    key.put_i64(at.sub.into());
-    if is_tombstone {
-        key.put_u8(b't');
-    }
-    key.freeze()
+fn revision_key(at: FullRevision, is_tombstone: bool) -> SmallVec<u8, 18> {
+    let mut key = [b't'; 18];
+    key[..8].copy_from_slice(&at.main.0.to_be_bytes());
+    key[8] = b'_';
+    key[9..17].copy_from_slice(&i64::from(at.sub).to_be_bytes());
+    key[..17 + usize::from(is_tombstone)].into()
 }
 
 /// Encodes the bucket entry of a user or role, restoring any invalid UTF-8 in the names. `fields` lists the protobuf
@@ -280,3 +296,6 @@ fn member_entry(member: &Member) -> (Bytes, Bytes) {
     fields.extend(optional.map(|(name, value, _)| (name.to_owned(), value)));
     (format!("{:x}", member.id).into(), Value::Object(fields).to_string().into())
 }
+
+#[cfg(test)]
+mod tests;

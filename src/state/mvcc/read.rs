@@ -2,6 +2,7 @@
 //! fsynced yet. A view is immutable. `apply` publishes new data by appending to the buffer and swapping the pointer to
 //! the newest view.
 
+mod listing;
 mod selection;
 
 use std::collections::VecDeque;

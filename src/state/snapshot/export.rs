@@ -10,7 +10,7 @@ use super::format::{Encoder, Header, Record, Row};
 use crate::base::ids::{FullRevision, LogPosition, Revision};
 use crate::state::members::Membership;
 use crate::state::mvcc::{ChangeSlice, CompactionPin, Snapshot};
-use crate::storage::{Table, TableWrite};
+use crate::storage::{ChangeList, ListedChange, StoredChange, Table, TableWrite};
 
 /// The approximate number of bytes of pairs to read from the store at a time.
 const SLICE_BYTES: usize = 256 << 10;
@@ -87,6 +87,22 @@ impl SnapshotSource {
         self.unless_expired(self.snapshot.slice(from, SLICE_BYTES)?)
     }
 
+    /// Lists all changes, with the lengths that their pairs have in etcd. It visits the whole index, so it must run on a
+    /// thread that may block.
+    pub(crate) fn list_changes(&self) -> Result<ChangeList, Error> {
+        let list = self.snapshot.list_changes();
+        Ok(self.unless_expired(list)??)
+    }
+
+    /// Reads the next changes of the list from `list_changes`. Returns none at its end.
+    pub(crate) fn read_listed(
+        &self,
+        listed: &mut impl Iterator<Item = ListedChange>,
+    ) -> Result<Vec<StoredChange>, Error> {
+        let changes = self.snapshot.read_listed(listed, SLICE_BYTES);
+        Ok(self.unless_expired(changes)??)
+    }
+
     /// Returns the next changes starting at `from` that are the newest version of an existing key. The whole snapshot
     /// has `live_keys` of them.
     pub(crate) fn live_changes(&self, from: FullRevision) -> Result<ChangeSlice, Error> {
@@ -104,7 +120,7 @@ impl SnapshotSource {
 
     /// Returns `slice`, or `Expired` if a compaction may have removed changes while it was read. Call it after the
     /// read. The slice is complete if the pin still holds or no newer compaction exists.
-    fn unless_expired(&self, slice: ChangeSlice) -> Result<ChangeSlice, Error> {
+    fn unless_expired<T>(&self, slice: T) -> Result<T, Error> {
         let is_complete = self.pin.holds(Instant::now()) || self.snapshot.has_newest_compaction();
         if is_complete { Ok(slice) } else { Err(Error::Expired) }
     }

@@ -20,7 +20,7 @@ fn build_file(pairs: &Pairs) -> Vec<u8> {
     let Ok(empty) = BucketWriter::default().finish(&mut writer);
     let mut bucket = BucketWriter::default();
     for (key, value) in pairs {
-        let Ok(()) = bucket.add(key.clone(), value.clone(), &mut writer);
+        let Ok(()) = bucket.add(key, value.clone(), &mut writer);
     }
     let Ok(full) = bucket.finish(&mut writer);
     let Ok(layout) = writer.finish(&[("empty", empty), ("full", full)]);

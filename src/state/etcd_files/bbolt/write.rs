@@ -1,6 +1,7 @@
 //! Writes bbolt files. It builds each tree from the leaves up, and keeps only one page per level in memory.
 
 use bytes::{BufMut, Bytes};
+use smallvec::SmallVec;
 
 use super::{BRANCH, BUCKET, ELEMENT_BYTES, HEADER_BYTES, LEAF, MAGIC, META, VERSION, checksum};
 
@@ -62,13 +63,18 @@ fn put_header(out: &mut Vec<u8>, (number, kind): (u64, u16), elements: usize, pa
     out.put_u32_le(u32::try_from(pages - 1).expect("a value is below 4 GiB"));
 }
 
+/// Nearly all keys are revisions of 17 or 18 bytes, which need no allocation.
+type Key = SmallVec<u8, 24>;
+
 struct Element {
-    key: Bytes,
+    key: Key,
     value: Value,
 }
 
 enum Value {
     Bytes(Bytes),
+    /// This many zero bytes, in place of a value of which only the length matters.
+    Placeholder(usize),
     /// The number of a bucket's root page.
     Bucket(u64),
     /// The number of a child page, in a branch page.
@@ -79,6 +85,7 @@ impl Element {
     fn bytes(&self) -> usize {
         let value = match &self.value {
             Value::Bytes(bytes) => bytes.len(),
+            Value::Placeholder(bytes) => *bytes,
             Value::Bucket(_) => 16,
             Value::Child(_) => 0,
         };
@@ -120,6 +127,7 @@ impl Page {
     /// never ends up with a single child: bbolt panics when such a child shrinks.
     fn split(&mut self) -> Self {
         let mut next = Self::new(self.kind);
+        next.elements.reserve(self.elements.len());
         if self.kind == BRANCH
             && let Some(last) = self.elements.pop()
         {
@@ -158,6 +166,7 @@ impl Page {
             out.put_slice(&element.key);
             match &element.value {
                 Value::Bytes(bytes) => out.put_slice(bytes),
+                Value::Placeholder(bytes) => out.put_bytes(0, *bytes),
                 Value::Bucket(root) => {
                     out.put_u64_le(*root);
                     out.put_u64_le(0);
@@ -197,7 +206,7 @@ impl<'a, E> PageWriter<'a, E> {
     pub fn finish(mut self, buckets: &[(&'static str, u64)]) -> Result<Layout, E> {
         let mut tree = BucketWriter::default();
         for (name, root) in buckets {
-            let element = Element { key: Bytes::from_static(name.as_bytes()), value: Value::Bucket(*root) };
+            let element = Element { key: name.as_bytes().into(), value: Value::Bucket(*root) };
             tree.push(0, element, &mut self)?;
         }
         let root = tree.finish(&mut self)?;
@@ -221,8 +230,21 @@ impl BucketWriter {
     ///
     /// # Errors
     /// An error from the callback of `writer`.
-    pub fn add<E>(&mut self, key: Bytes, value: Bytes, writer: &mut PageWriter<'_, E>) -> Result<(), E> {
-        self.push(0, Element { key, value: Value::Bytes(value) }, writer)
+    pub fn add<E>(&mut self, key: &[u8], value: Bytes, writer: &mut PageWriter<'_, E>) -> Result<(), E> {
+        self.push(0, Element { key: key.into(), value: Value::Bytes(value) }, writer)
+    }
+
+    /// Adds a key with a value of `bytes` zeros. The file gets the same layout as with any other value of that length.
+    ///
+    /// # Errors
+    /// An error from the callback of `writer`.
+    pub fn add_placeholder<E>(
+        &mut self,
+        key: &[u8],
+        bytes: usize,
+        writer: &mut PageWriter<'_, E>,
+    ) -> Result<(), E> {
+        self.push(0, Element { key: key.into(), value: Value::Placeholder(bytes) }, writer)
     }
 
     fn push<E>(&mut self, level: usize, element: Element, writer: &mut PageWriter<'_, E>) -> Result<(), E> {
