@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
+use futures_util::{Stream, StreamExt, stream};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -16,8 +17,10 @@ use crate::wire::etcdserverpb::SnapshotResponse;
 
 /// The size of a snapshot blob, as in etcd.
 const BLOB_BYTES: usize = 32 << 10;
-/// The maximum number of blobs that are queued for the client.
-const MAX_QUEUED_BLOBS: usize = 16;
+/// Blobs are queued in groups of this many, because each queue item may wake two threads.
+const GROUP_BLOBS: usize = 8;
+/// The maximum number of groups of blobs that are queued for the client.
+const MAX_QUEUED_GROUPS: usize = 2;
 /// The maximum number of concurrent snapshots. Each uses a thread, and keeps deleted data in the store until it
 /// finishes.
 pub const MAX_SNAPSHOTS: usize = 16;
@@ -27,8 +30,8 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(300);
 type Blob = Result<SnapshotResponse, Status>;
 
 /// Streams a snapshot from a blocking thread, at the pace at which the client reads it.
-pub fn stream(source: SnapshotSource, permit: OwnedSemaphorePermit) -> ReceiverStream<Blob> {
-    let (sender, blobs) = mpsc::channel(MAX_QUEUED_BLOBS + 1);
+pub fn stream(source: SnapshotSource, permit: OwnedSemaphorePermit) -> impl Stream<Item = Blob> {
+    let (sender, groups) = mpsc::channel(MAX_QUEUED_GROUPS + 1);
     // Reserve a queue slot for an error. A client that has stopped reading then still gets the error, and the thread
     // does not have to wait for that client again.
     let error_slot = sender.clone().try_reserve_owned().expect("the queue is new");
@@ -39,21 +42,21 @@ pub fn stream(source: SnapshotSource, permit: OwnedSemaphorePermit) -> ReceiverS
             && !client.sender.is_closed()
         {
             tracing::warn!(%error, "cannot send the whole snapshot");
-            error_slot.send(Err(Status::unknown(format!("decklog: {error}"))));
+            error_slot.send(vec![Err(Status::unknown(format!("decklog: {error}")))]);
         }
         drop(permit);
     });
-    ReceiverStream::new(blobs)
+    ReceiverStream::new(groups).flat_map(stream::iter)
 }
 
 struct Client {
-    sender: mpsc::Sender<Blob>,
+    sender: mpsc::Sender<Vec<Blob>>,
     timeout: Duration,
 }
 
 impl Client {
-    fn send(&self, blob: Blob) -> Result<(), Error> {
-        let sent = Handle::current().block_on(self.sender.send_timeout(blob, self.timeout));
+    fn send(&self, group: Vec<Blob>) -> Result<(), Error> {
+        let sent = Handle::current().block_on(self.sender.send_timeout(group, self.timeout));
         sent.map_err(|_unsent| Error::Expired)
     }
 }
@@ -61,7 +64,8 @@ impl Client {
 fn send(export: &Export, client: &Client) -> Result<(), Error> {
     let layout = export.layout()?;
     let digest = Context::new(&SHA256);
-    let mut blobs = Blobs { partial: BytesMut::new(), remaining: layout.bytes(), digest, client };
+    let (partial, group) = (BytesMut::with_capacity(BLOB_BYTES), Vec::new());
+    let mut blobs = Blobs { partial, group, remaining: layout.bytes(), digest, client };
     blobs.push(&layout.encode())?;
     let written = export.write(&mut |pages| blobs.push(&pages))?;
     if written != layout {
@@ -72,41 +76,52 @@ fn send(export: &Export, client: &Client) -> Result<(), Error> {
 
 struct Blobs<'a> {
     partial: BytesMut,
-    /// The number of bytes of the database file that have not been sent yet.
+    group: Vec<Blob>,
+    /// The number of bytes of the database file that are not in a complete blob yet.
     remaining: u64,
     digest: Context,
     client: &'a Client,
 }
 
 impl Blobs<'_> {
-    fn push(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.digest.update(bytes);
-        self.partial.extend_from_slice(bytes);
-        while self.partial.len() >= BLOB_BYTES {
-            let blob = self.partial.split_to(BLOB_BYTES).freeze();
-            self.send(blob)?;
+    fn push(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
+        while !bytes.is_empty() {
+            let (fitting, rest) = bytes.split_at(bytes.len().min(BLOB_BYTES - self.partial.len()));
+            self.partial.extend_from_slice(fitting);
+            bytes = rest;
+            if self.partial.len() == BLOB_BYTES {
+                self.close_blob();
+            }
+            if self.group.len() == GROUP_BLOBS {
+                self.client.send(std::mem::take(&mut self.group))?;
+            }
         }
         Ok(())
     }
 
     fn finish(mut self) -> Result<(), Error> {
-        let last = self.partial.split().freeze();
-        if !last.is_empty() {
-            self.send(last)?;
+        if !self.partial.is_empty() {
+            self.close_blob();
         }
-        let digest = Bytes::copy_from_slice(self.digest.clone().finish().as_ref());
-        self.send_blob(digest)
+        self.add(Bytes::copy_from_slice(self.digest.clone().finish().as_ref()));
+        self.client.send(self.group)
     }
 
-    fn send(&mut self, blob: Bytes) -> Result<(), Error> {
+    fn close_blob(&mut self) {
+        let blob = std::mem::replace(&mut self.partial, BytesMut::with_capacity(BLOB_BYTES)).freeze();
+        self.digest.update(&blob);
         self.remaining = self.remaining.saturating_sub(blob.len() as u64);
-        self.send_blob(blob)
+        self.add(blob);
     }
 
-    fn send_blob(&self, blob: Bytes) -> Result<(), Error> {
+    fn add(&mut self, blob: Bytes) {
         let version = STORAGE_VERSION.to_owned();
-        let response = SnapshotResponse { header: None, remaining_bytes: self.remaining, blob, version };
-        self.client.send(Ok(response))
+        self.group.push(Ok(SnapshotResponse {
+            header: None,
+            remaining_bytes: self.remaining,
+            blob,
+            version,
+        }));
     }
 }
 
@@ -119,10 +134,10 @@ mod tests {
         let (sender, mut blobs) = mpsc::channel(1);
         let sent = tokio::task::spawn_blocking(|| {
             let client = Client { sender, timeout: Duration::from_millis(10) };
-            [(); 2].map(|()| client.send(Ok(SnapshotResponse::default())))
+            [(); 2].map(|()| client.send(vec![Ok(SnapshotResponse::default())]))
         });
         let sent = sent.await.expect("no panic");
         assert!(matches!(sent, [Ok(()), Err(Error::Expired)]), "{sent:?}");
-        assert!(blobs.recv().await.is_some_and(|blob| blob.is_ok()));
+        assert!(blobs.recv().await.is_some_and(|group| group[0].is_ok()));
     }
 }
