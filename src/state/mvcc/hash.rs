@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 
 use super::history::History;
 use super::read::{Reader, Snapshot};
-use super::{Error, etcd_pair, key_of};
+use super::{Error, etcd_pair};
 use crate::base::ids::{FullRevision, Revision};
-use crate::storage::StoredChange;
+use crate::base::yielding::YieldCounter;
+use crate::storage::{ChangeList, ListedChange, StoredChange};
 
 /// The name of the bbolt bucket in which etcd stores revisions. Every hash starts with it.
 const BUCKET: &[u8] = b"key";
@@ -88,29 +89,19 @@ impl Snapshot {
             return Ok(Some(HashKv { hash: initial(), compacted, revision: Revision(revision) }));
         }
         let at = self.source().resolve(revision)?;
-        let scope = HashScope { at, compacted, any_live: self.any_live(at) };
-        let mut hash = initial();
-        let mut early_result = None;
+        let old = self.hashed_old_changes(at);
+        let mut old = old.iter().map(|change| change.at).peekable();
+        let (mut hash, mut is_abandoned) = (initial(), false);
         let end = FullRevision::start_of(Revision(at.0 + 1));
-        self.view.backend.changes(FullRevision::default(), end, &mut |stored| match self
-            .is_hashed(stored, &scope)
-        {
-            Ok(_) if !is_wanted() => {
-                early_result = Some(Ok(None));
-                ControlFlow::Break(())
+        self.view.backend.changes(FullRevision::default(), end, &mut |stored| {
+            while old.next_if(|listed| *listed < stored.at).is_some() {}
+            if stored.at.main > compacted || old.peek() == Some(&stored.at) {
+                hash = append(hash, stored);
             }
-            Ok(hashed) => {
-                if hashed {
-                    hash = append(hash, stored);
-                }
-                ControlFlow::Continue(())
-            }
-            Err(error) => {
-                early_result = Some(Err(error));
-                ControlFlow::Break(())
-            }
+            is_abandoned = !is_wanted();
+            if is_abandoned { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
-        early_result.unwrap_or(Ok(Some(HashKv { hash, compacted, revision: at })))
+        Ok((!is_abandoned).then_some(HashKv { hash, compacted, revision: at }))
     }
 
     /// Checks whether any key exists. If none does, HashKV includes the changes that the last compaction kept, instead
@@ -134,33 +125,19 @@ impl Snapshot {
         self.view.tree.range(&[], None).any(|entry| exists(&entry.history()))
     }
 
-    fn is_hashed(&self, stored: &StoredChange, scope: &HashScope) -> Result<bool, Error> {
-        if stored.at.main > scope.compacted {
-            return Ok(true);
+    /// Lists the changes up to the compacted revision that HashKV at `at` includes. These are the pairs that are visible
+    /// at `at` or, if no key exists there, at the compacted revision.
+    fn hashed_old_changes(&self, at: Revision) -> ChangeList {
+        let (compacted, steps) = (self.view.compacted, YieldCounter::new(true));
+        if compacted <= Revision(0) {
+            return ChangeList::default();
         }
-        if stored.tombstone && stored.at.main == scope.compacted {
-            return Ok(false);
-        }
-        let key = key_of(stored)?;
-        let Some(history) = self.view.tree.get(key) else {
-            return Ok(false);
-        };
-        Ok(if scope.any_live {
-            // Up to the compacted revision, only pairs that are visible at the hashed revision count.
-            history
-                .at(scope.at)
-                .is_some_and(|visible| visible.modified() == stored.at && !visible.is_tombstone())
-        } else {
-            history.survives(stored.at, scope.compacted)
-        })
+        let visible_at = if self.any_live(at) { at } else { compacted };
+        let entries = self.view.tree.range(&[], None).inspect(|_| steps.step());
+        let visible = entries.filter_map(|entry| entry.history().at(visible_at));
+        let old = visible.filter(|version| !version.is_tombstone() && version.modified().main <= compacted);
+        old.map(|version| ListedChange { at: version.modified(), tombstone: false, pair_bytes: 0 }).collect()
     }
-}
-
-/// The inputs that decide whether HashKV at revision `at` includes a change.
-struct HashScope {
-    at: Revision,
-    compacted: Revision,
-    any_live: bool,
 }
 
 /// Returns the hash of a key space with no changes.
