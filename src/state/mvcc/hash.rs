@@ -14,6 +14,8 @@ use crate::storage::{ChangeList, ListedChange, StoredChange};
 
 /// The name of the bbolt bucket in which etcd stores revisions. Every hash starts with it.
 const BUCKET: &[u8] = b"key";
+/// Small changes are collected up to this size and hashed together. CRC32C is three times as fast on long inputs.
+const BUFFER_BYTES: usize = 12 << 10;
 /// The longest time for which computing a hash may delay the removal of compacted changes.
 const PIN_TIME: Duration = Duration::from_secs(60 * 60);
 
@@ -91,17 +93,17 @@ impl Snapshot {
         let at = self.source().resolve(revision)?;
         let old = self.hashed_old_changes(at);
         let mut old = old.iter().map(|change| change.at).peekable();
-        let (mut hash, mut is_abandoned) = (initial(), false);
+        let (mut hash, mut is_abandoned) = (BufferedHash { hash: initial(), buffer: Vec::new() }, false);
         let end = FullRevision::start_of(Revision(at.0 + 1));
         self.view.backend.changes(FullRevision::default(), end, &mut |stored| {
             while old.next_if(|listed| *listed < stored.at).is_some() {}
             if stored.at.main > compacted || old.peek() == Some(&stored.at) {
-                hash = append(hash, stored);
+                hash.add(stored);
             }
             is_abandoned = !is_wanted();
             if is_abandoned { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
-        Ok((!is_abandoned).then_some(HashKv { hash, compacted, revision: at }))
+        Ok((!is_abandoned).then_some(HashKv { hash: hash.flush(), compacted, revision: at }))
     }
 
     /// Checks whether any key exists. If none does, HashKV includes the changes that the last compaction kept, instead
@@ -140,19 +142,50 @@ impl Snapshot {
     }
 }
 
+/// Computes the same hash as a call of `append` for each change.
+struct BufferedHash {
+    hash: u32,
+    buffer: Vec<u8>,
+}
+
+impl BufferedHash {
+    fn add(&mut self, stored: &StoredChange) {
+        if self.buffer.len() + stored.pair.len() > BUFFER_BYTES {
+            self.hash = append(self.flush(), stored);
+            return;
+        }
+        let (key, length) = revision_key(stored);
+        self.buffer.extend_from_slice(&key[..length]);
+        self.buffer.extend_from_slice(etcd_pair(stored));
+    }
+
+    /// Returns the hash of all changes so far.
+    fn flush(&mut self) -> u32 {
+        self.hash = crc32c::crc32c_append(self.hash, &self.buffer);
+        self.buffer.clear();
+        self.hash
+    }
+}
+
 /// Returns the hash of a key space with no changes.
 pub(super) fn initial() -> u32 {
     crc32c::crc32c(BUCKET)
 }
 
-/// Extends `hash` with one change: etcd's bbolt key for its revision, then its pair. That key has 8 bytes for the main
-/// revision, `_`, 8 bytes for the sub-revision, and `t` for a deletion.
+/// Extends `hash` with one change: etcd's bbolt key for its revision, then its pair.
 pub(super) fn append(hash: u32, stored: &StoredChange) -> u32 {
+    let (key, length) = revision_key(stored);
+    crc32c::crc32c_append(crc32c::crc32c_append(hash, &key[..length]), etcd_pair(stored))
+}
+
+/// Returns etcd's bbolt key for a change, and its length. It has 8 bytes for the main revision, `_`, 8 bytes for the
+/// sub-revision, and `t` for a deletion.
+#[inline]
+fn revision_key(stored: &StoredChange) -> ([u8; 18], usize) {
     let FullRevision { main, sub } = stored.at;
     let mut key = [b't'; 18];
     key[..8].copy_from_slice(&main.0.to_be_bytes());
     key[8] = b'_';
     key[9..17].copy_from_slice(&i64::from(sub).to_be_bytes());
-    let key = if stored.tombstone { &key[..] } else { &key[..17] };
-    crc32c::crc32c_append(crc32c::crc32c_append(hash, key), etcd_pair(stored))
+    (key, 17 + usize::from(stored.tombstone))
 }
