@@ -39,6 +39,7 @@ use super::{Error, StoredChange, VisitChange, VisitRow};
 use crate::base::ids::FullRevision;
 use crate::base::yielding;
 pub use batch::{BlockChanges, NewBlock, OpenBlock, WrittenBlocks};
+use block::{BlockEntry, Pair};
 use cache::{BlockCache, IndexedBlock};
 pub use compaction::CompactedSlice;
 pub use emptying::Emptying;
@@ -53,6 +54,11 @@ const MAX_READ_TRIES: usize = 8;
 /// Maximum attempts to read each block during a scan. The limit is high because a concurrent compaction may keep
 /// replacing the blocks that the scan reaches.
 const MAX_SCAN_TRIES: usize = 1000;
+
+/// A scan yields the CPU after this many bytes of key-value pairs, which take about 0.1 ms to read and process.
+const SCAN_BYTES_PER_YIELD: usize = 64 << 10;
+/// A smaller pair counts as this size towards a scan's next yield, because each change also has a fixed cost.
+const MIN_SCANNED_BYTES: usize = 256;
 
 /// Read access to the database rows that hold blocks or their locations.
 pub trait BlockRows: Send + Sync {
@@ -149,7 +155,7 @@ impl Blocks {
         to: FullRevision,
         visit: &mut dyn FnMut(&StoredChange) -> ControlFlow<()>,
     ) -> Result<(), Error> {
-        let (mut next, mut tries) = (from, 0);
+        let (mut next, mut tries, mut bytes) = (from, 0, 0);
         while next < to {
             let Some(block_and_successor) = self.block_and_successor(next) else {
                 return Ok(());
@@ -166,11 +172,21 @@ impl Blocks {
                 continue;
             };
             tries = 0;
-            yielding::yield_cpu();
+            if bytes >= SCAN_BYTES_PER_YIELD {
+                yielding::yield_cpu();
+                bytes = 0;
+            }
             for position in block.positions_from(next) {
-                let Some(change) = self.load_change(block.entry(position))? else {
-                    continue;
+                let change = match block.entry(position) {
+                    BlockEntry { at, tombstone, pair: Pair::Inline(pair) } => {
+                        StoredChange { at, tombstone, pair }
+                    }
+                    external => match self.load_change(external)? {
+                        Some(change) => change,
+                        None => continue,
+                    },
                 };
+                bytes += change.pair.len().max(MIN_SCANNED_BYTES);
                 if change.at >= to || visit(&change).is_break() {
                     return Ok(());
                 }
