@@ -1,5 +1,6 @@
 //! Counts the cost of delivering batches of changes from the watch hub to several streams, which all watch all keys.
 
+use std::collections::VecDeque;
 use std::future::Future;
 use std::hint::black_box;
 use std::pin::Pin;
@@ -82,7 +83,7 @@ impl WatchedHub {
     fn deliver(&mut self) -> usize {
         self.hub.run_iteration(self.now).expect("the store is readable");
         poll(&mut self.front);
-        let mut events = 0;
+        let (mut events, mut pieces) = (0, VecDeque::new());
         for (_, responses) in &mut self.streams {
             // As in the server, several messages of a stream are encoded into one chunk.
             let mut chunk = WatchChunk::default();
@@ -95,10 +96,12 @@ impl WatchedHub {
                     chunk.add_events(id, revision, &batch, header).expect("the events fit");
                 }
                 if chunk.is_full() {
-                    black_box(std::mem::take(&mut chunk).into_bytes());
+                    std::mem::take(&mut chunk).finish(&mut pieces);
+                    black_box(&mut pieces).clear();
                 }
             }
-            black_box(chunk.into_bytes());
+            chunk.finish(&mut pieces);
+            black_box(&mut pieces).clear();
         }
         events
     }

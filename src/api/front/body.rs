@@ -347,10 +347,16 @@ impl Body for ResponseBody {
                 if call.is_none() {
                     return Pin::new(inner).poll_frame(context).map_err(Into::into);
                 }
-                if let Poll::Ready(status) = cancellation.poll_events(context) {
+                // Clients report a truncated message as an internal error instead of the cancellation's status. Within a
+                // message, therefore close the stream only if the rest is not available.
+                let is_within_message = framing.0.remaining > 0;
+                if !is_within_message && let Poll::Ready(status) = cancellation.poll_events(context) {
                     return Poll::Ready(close_with(inner, call, &status));
                 }
                 let Poll::Ready(frame) = Pin::new(&mut *inner).poll_frame(context) else {
+                    if is_within_message && let Poll::Ready(status) = cancellation.poll_events(context) {
+                        return Poll::Ready(close_with(inner, call, &status));
+                    }
                     let ended = cancellation.poll_deadline(context);
                     return ended.map(|status| close_with(inner, call, &status));
                 };

@@ -81,6 +81,7 @@ impl WatchService {
             max_fragment_bytes,
             metrics,
             fragments,
+            pieces: VecDeque::new(),
             request_error,
             _open: open,
         })
@@ -164,6 +165,8 @@ pub struct WatchResponses {
     metrics: Metrics,
     /// Fragments of a split response that are not encoded yet.
     fragments: VecDeque<pb::WatchResponse>,
+    /// The rest of a chunk that has large events. The permit for these events lasts until the next response is polled.
+    pieces: VecDeque<Bytes>,
     /// Receives the error if a client request could not be read. Checked after the hub (the owner of all watchers) has
     /// closed the stream.
     request_error: oneshot::Receiver<Status>,
@@ -172,13 +175,16 @@ pub struct WatchResponses {
 }
 
 impl WatchResponses {
-    /// Polls for the next chunk, which holds the available responses as complete encoded messages. An error terminates
-    /// the stream.
+    /// Polls for the next bytes of the encoded responses. If they end within a message, its rest is available at once.
+    /// An error terminates the stream.
     pub fn poll_next_chunk(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+        if let Some(piece) = self.pieces.pop_front() {
+            return Poll::Ready(Some(Ok(piece)));
+        }
         let mut chunk = WatchChunk::default();
         while !chunk.is_full() {
             if let Some(fragment) = self.fragments.pop_front() {
-                if let Err(status) = chunk.add(&fragment) {
+                if let Err(status) = chunk.add(fragment) {
                     return Poll::Ready(Some(Err(status)));
                 }
                 continue;
@@ -202,7 +208,8 @@ impl WatchResponses {
                 Poll::Ready(None) | Poll::Pending => break,
             }
         }
-        Poll::Ready(Some(Ok(chunk.into_bytes())))
+        chunk.finish(&mut self.pieces);
+        Poll::Ready(self.pieces.pop_front().map(Ok))
     }
 
     fn add(&mut self, response: QueuedResponse, chunk: &mut WatchChunk) -> Result<(), Status> {
@@ -269,7 +276,7 @@ impl WatchResponses {
             HubResponse::LoginRequired => return Err(login_required()),
             HubResponse::Progress { id, revision } => self.response(id, revision),
         };
-        chunk.add(&response)
+        chunk.add(response)
     }
 
     fn response(&self, id: i64, revision: Revision) -> pb::WatchResponse {

@@ -1,7 +1,9 @@
 //! Events that several watchers receive in identical responses. They are encoded once, so each additional watcher costs
-//! only one copy.
+//! at most one copy.
 
 use std::sync::OnceLock;
+
+use bytes::Bytes;
 
 use super::Events;
 use super::collected::encoded_bytes;
@@ -11,7 +13,7 @@ use crate::wire::WatchChunk;
 pub(crate) struct SharedEvents {
     pub(super) events: Events,
     pub(super) bytes: usize,
-    fields: OnceLock<Vec<u8>>,
+    fields: OnceLock<Bytes>,
 }
 
 impl SharedEvents {
@@ -20,7 +22,7 @@ impl SharedEvents {
     }
 
     /// Returns the events encoded as the protobuf `events` fields of a watch response.
-    pub fn fields(&self) -> &[u8] {
+    pub fn fields(&self) -> &Bytes {
         self.fields.get_or_init(|| WatchChunk::event_fields(&self.events))
     }
 }

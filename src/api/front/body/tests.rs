@@ -47,6 +47,28 @@ fn a_stopping_server_closes_streams_with_an_error() {
     assert_eq!(trailers["grpc-status"], "14", "{trailers:?}");
 }
 
+/// A large watch event is sent in several frames.
+#[test]
+fn a_stopping_server_completes_a_message_that_is_available() {
+    let (stop, stopping) = watch::channel(false);
+    let metrics = Metrics::new(false);
+    let rpc = metrics.rpcs().find("/etcdserverpb.Watch/Watch").expect("method exists");
+    let call = Call::begin(metrics, rpc, InFlight::uncounted());
+    let pieces: [&[u8]; 3] = [&[0, 0, 0, 0, 2, 7], &[7], &[0, 0, 0, 0, 0]];
+    let frames = pieces.map(|piece| Ok::<_, Status>(Frame::data(Bytes::from_static(piece))));
+    let inner = tonic::body::Body::new(http_body_util::StreamBody::new(futures_util::stream::iter(frames)));
+    let mut cancellation = Cancellation::default();
+    cancellation.add(EndSignal::new(stopping), ClientError::Stopped);
+    let mut body = ResponseBody::grpc(inner, &HeaderMap::new(), call, cancellation);
+    let mut context = Context::from_waker(std::task::Waker::noop());
+    let is_data = [(); 3].map(|()| {
+        let frame = Pin::new(&mut body).poll_frame(&mut context);
+        stop.send_replace(true);
+        matches!(frame, Poll::Ready(Some(Ok(frame))) if frame.is_data())
+    });
+    assert_eq!(is_data, [true, true, false]);
+}
+
 proptest! {
     #![proptest_config(crate::tests::seeds::properties(256))]
 
