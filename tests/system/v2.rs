@@ -5,7 +5,6 @@ mod commands;
 mod listings;
 mod posts;
 mod tree;
-mod ttls;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -20,13 +20,9 @@ const ENTRIES: &str = "/v2/expiring";
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_DELETIONS_IN_FLIGHT: usize = 64;
 
-pub(super) fn timer_key(path: &NodePath) -> Bytes {
-    path.subtree(TIMERS).0
-}
-
 /// Returns the operations that make a directory expire with `lease`. If `lease` is 0, they remove the directory's TTL.
 pub(super) fn set_timer(path: &NodePath, lease: i64) -> [pb::RequestOp; 2] {
-    let (timer, entry) = (timer_key(path), path.subtree(ENTRIES).0);
+    let (timer, entry) = (path.subtree(TIMERS).0, path.subtree(ENTRIES).0);
     if lease == 0 {
         [delete(timer), delete(entry)]
     } else {
@@ -87,7 +83,7 @@ impl V2Api {
     /// having a TTL, were written. The transaction's comparisons protect a directory that has been refreshed since.
     async fn expire(&self, path: NodePath, revision: i64) -> Result<(), V2Error> {
         let (user, entry) = (self.internal_user(), path.subtree(ENTRIES).0);
-        let compares = vec![is_absent(timer_key(&path)), modified_at(path.dir_key(), revision)];
+        let compares = vec![is_absent(path.subtree(TIMERS).0), modified_at(path.dir_key(), revision)];
         if !self.txn(&user, compares, delete_directory(&path)).await?.succeeded {
             // If a v3 client has modified the directory key, the directory stays, but the stale key that marks it as
             // having a TTL must still be deleted.

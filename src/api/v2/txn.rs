@@ -112,11 +112,6 @@ pub(super) fn has_value(key: Bytes, value: Bytes) -> pb::Compare {
     pb::Compare { key, target, result: CompareResult::Equal.into(), target_union, ..pb::Compare::default() }
 }
 
-pub(super) fn has_lease(key: Bytes, lease: i64) -> pb::Compare {
-    let (target, target_union) = (CompareTarget::Lease.into(), Some(TargetUnion::Lease(lease)));
-    pb::Compare { key, target, result: CompareResult::Equal.into(), target_union, ..pb::Compare::default() }
-}
-
 pub(super) fn exists(key: Bytes) -> pb::Compare {
     modified(key, CompareResult::Greater, 0)
 }

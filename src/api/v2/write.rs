@@ -24,8 +24,8 @@ pub(super) struct Plan {
     pub compares: Vec<pb::Compare>,
     /// The operations on keys other than the node's own.
     pub operations: Vec<pb::RequestOp>,
-    pub is_dir: bool,
-    pub stored: StoredNode,
+    is_dir: bool,
+    stored: StoredNode,
 }
 
 impl V2Api {
@@ -79,12 +79,9 @@ impl V2Api {
         if matches!(change.action, NodeAction::Delete | NodeAction::CompareAndDelete) {
             return self.delete(user, found.node(index)?, change, index).await;
         }
-        // Renewing a lease that has expired would wait until the leader has revoked it.
-        let has_time_left = matches!(&found, Lookup::Found(node) if node.ttl > 0);
-        let mut plan = plan(path, found, change, (permissions, index))?;
+        let plan = plan(path, found, change, (permissions, index))?;
         let ttl = match change.ttl {
             None => NodeTtl::default(),
-            Some(seconds) if has_time_left => self.restart_ttl(user, path, &mut plan, seconds).await?,
             Some(seconds) => self.grant_ttl(user, seconds).await?,
         };
         self.write(user, path.clone(), plan, ttl).await
