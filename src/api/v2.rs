@@ -9,10 +9,8 @@ mod listing;
 mod members;
 mod node;
 mod passwords;
-mod posts;
 mod read;
 mod request;
-mod ttl;
 mod txn;
 mod wait;
 mod write;
@@ -35,10 +33,9 @@ use crate::client_error::ClientError;
 use crate::pipeline::watch::HubHandle;
 use error::{V2Error, V2Fault};
 use node::{KEYS, NodeEvent, NodePath};
-use passwords::AcceptedPasswords;
-use posts::PostRound;
 use request::{KeyRequest, NodeChange};
 
+pub(crate) use passwords::AcceptedPasswords;
 pub use request::is_valid as is_valid_v2_request;
 
 /// Percent-encoding in a form can turn each byte into three.
@@ -54,14 +51,8 @@ pub(crate) struct V2Api {
     /// Serializes the retries of writers whose transaction lost a race. If they retried concurrently, all but one would
     /// lose again each time.
     pub retries: Mutex<()>,
-    pub shared: Arc<V2Shared>,
-}
-
-/// The state of the v2 API that all threads of a member share.
-#[derive(Default)]
-pub(crate) struct V2Shared {
-    posts: PostRound,
-    passwords: AcceptedPasswords,
+    /// Shared by all threads of a member.
+    pub passwords: Arc<AcceptedPasswords>,
 }
 
 /// The body of a v2 response.

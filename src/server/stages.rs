@@ -41,7 +41,7 @@ use crate::api::front::listener::{self, ServiceListener, Workers};
 use crate::api::front::not_serving::ServingState;
 use crate::api::front::startup_probes::StartupProbes;
 use crate::api::rpc;
-use crate::api::v2::V2Shared;
+use crate::api::v2::AcceptedPasswords;
 use crate::base::budget::Budget;
 use crate::base::ids::{LogIndex, MemberId, Revision};
 use crate::base::reply_queue::Outbox;
@@ -91,7 +91,7 @@ pub struct Stages {
     snapshots: Arc<Semaphore>,
     tokens: Tokens,
     passwords: Passwords,
-    v2: Arc<V2Shared>,
+    v2_passwords: Arc<AcceptedPasswords>,
     budget: Arc<Budget>,
     metrics: Metrics,
     observers: Observers,
@@ -190,7 +190,7 @@ pub(super) fn start(
         snapshots: Arc::new(Semaphore::new(rpc::MAX_SNAPSHOTS)),
         tokens,
         passwords: Passwords::new(config.auth.bcrypt_cost),
-        v2: Arc::default(),
+        v2_passwords: Arc::default(),
         budget: budget(&metrics),
         metrics,
         observers,
@@ -406,7 +406,9 @@ impl Stages {
         }
         if config.listen.v2 {
             jobs.spawn(
-                self.services(config, &self.for_one_thread()).v2_api(self.v2.clone()).expire_directories(),
+                self.services(config, &self.for_one_thread())
+                    .v2_api(self.v2_passwords.clone())
+                    .expire_directories(),
             );
         }
         if let Some(keep) = config.auto_compaction {

@@ -3,7 +3,6 @@
 mod access;
 mod commands;
 mod listings;
-mod posts;
 mod tree;
 
 use std::io::{Read, Write};
@@ -11,7 +10,6 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
-use crate::cluster::members::Cluster;
 use crate::support::http_client::{self, HttpResponse};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
@@ -20,10 +18,6 @@ const REQUESTS: &str = include_str!("v2/requests.txt");
 
 async fn start() -> Server {
     Server::start(decklog_program(), &["--enable-v2"]).await
-}
-
-fn port_of(cluster: &Cluster, member: usize) -> u16 {
-    cluster.urls()[member].rsplit(':').next().and_then(|port| port.parse().ok()).expect("the URL has a port")
 }
 
 /// Sends the request `line`, which has the form `METHOD PATH [FORM]`. Each header in `headers` must end with a line

@@ -15,7 +15,7 @@ use super::streamed_body;
 use super::unary_calls::respond;
 use crate::api::rpc;
 use crate::api::rpc::Rule::{self, Admin, ByRequest, Public, User};
-use crate::api::v2::{V2Api, V2Shared};
+use crate::api::v2::{AcceptedPasswords, V2Api};
 use crate::wire::MessageDecoder;
 use crate::wire::console::names_server::Names;
 use crate::wire::console::objects_server::Objects;
@@ -157,9 +157,9 @@ pub(super) fn row_of(path: &str) -> Option<&'static RpcRow> {
 
 impl Services {
     /// Creates the v2 API on top of the gRPC services.
-    pub(crate) fn v2_api(&self, shared: Arc<V2Shared>) -> V2Api {
+    pub(crate) fn v2_api(&self, passwords: Arc<AcceptedPasswords>) -> V2Api {
         let Self { kv, lease, cluster, auth, watch, .. } = self.clone();
-        V2Api { kv, lease, cluster, auth, hub: watch.hub, retries: tokio::sync::Mutex::default(), shared }
+        V2Api { kv, lease, cluster, auth, hub: watch.hub, retries: tokio::sync::Mutex::default(), passwords }
     }
 
     /// Clients may open a stream for each renewal, as etcd's `KeepAliveOnce` does, so this bypasses tonic's server.

@@ -67,8 +67,7 @@ impl V2Api {
             if known.options.is_some_and(|options| options.no_password) {
                 return Err(ClientError::AuthFailed.into());
             }
-            let (accepted, digest) =
-                (&self.shared.passwords, PasswordDigest::new(&password, &known.password));
+            let (accepted, digest) = (&self.passwords, PasswordDigest::new(&password, &known.password));
             if !accepted.confirm(&user, &digest, users.revision()) {
                 self.auth.check_password(&users, &user, &password, &caller.to_string()).await?;
                 accepted.insert(&user, digest, users.revision());

@@ -18,7 +18,7 @@ pub(super) struct PasswordDigest(hmac::Tag);
 /// The digest of each user's last accepted password. All threads share the digests, behind a lock that is held for one
 /// lookup.
 #[derive(Default)]
-pub(super) struct AcceptedPasswords(Mutex<Accepted>);
+pub(crate) struct AcceptedPasswords(Mutex<Accepted>);
 
 #[derive(Default)]
 struct Accepted {
@@ -43,7 +43,7 @@ impl AcceptedPasswords {
     ///
     /// Any other password discards the user's digest. Otherwise, a client could test guesses without waiting for
     /// bcrypt, since every guess that is not accepted at once would be wrong.
-    pub fn confirm(&self, user: &str, digest: &PasswordDigest, revision: u64) -> bool {
+    pub(super) fn confirm(&self, user: &str, digest: &PasswordDigest, revision: u64) -> bool {
         let mut accepted = self.0.lock();
         accepted.advance_to(revision);
         let Some(known) = accepted.digests.get(user) else { return false };
@@ -55,7 +55,7 @@ impl AcceptedPasswords {
     }
 
     /// Records a password that bcrypt has accepted for the users of the auth revision `revision`.
-    pub fn insert(&self, user: &str, digest: PasswordDigest, revision: u64) {
+    pub(super) fn insert(&self, user: &str, digest: PasswordDigest, revision: u64) {
         let mut accepted = self.0.lock();
         accepted.advance_to(revision);
         if accepted.revision == revision {

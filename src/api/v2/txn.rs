@@ -107,11 +107,6 @@ pub(super) fn modified_before(key: Bytes, revision: i64) -> pb::Compare {
     modified(key, CompareResult::Less, revision)
 }
 
-pub(super) fn has_value(key: Bytes, value: Bytes) -> pb::Compare {
-    let (target, target_union) = (CompareTarget::Value.into(), Some(TargetUnion::Value(value)));
-    pb::Compare { key, target, result: CompareResult::Equal.into(), target_union, ..pb::Compare::default() }
-}
-
 pub(super) fn exists(key: Bytes) -> pb::Compare {
     modified(key, CompareResult::Greater, 0)
 }

@@ -1,29 +1,35 @@
 //! Writes and deletions of v2 nodes. Each looks up its path, and then runs one transaction whose comparisons verify
 //! that the lookup is still valid. If a comparison fails, the operation starts over.
 
+use bytes::Bytes;
+
 use super::V2Api;
 use super::access::{NodePermissions, V2User};
 use super::error::{V2Error, V2Fault};
 use super::expiry::{delete_directory, set_timer};
-use super::node::{KEYS, NodeAction, NodeEvent, NodePath, StoredNode, TreeNode};
+use super::node::{KEYS, NodeAction, NodeEvent, NodePath, StoredNode, TreeNode, now_millis};
 use super::read::{Lookup, file_bytes};
 use super::request::NodeChange;
-use super::ttl::NodeTtl;
-use super::txn::{TxnResult, after, delete, exists, is_absent, modified_at, put, range};
+use super::txn::{TxnResult, after, delete, exists, is_absent, modified_at, modified_before, put, range};
 use crate::base::budget::{Lane, SMALL_BYTES};
+use crate::base::ids::LeaseId;
 use crate::client_error::ClientError;
 use crate::wire::etcdserverpb as pb;
+use crate::wire::etcdserverpb::lease_server::Lease;
 
+/// A key that is written together with every in-order key (a node created by POST, whose name the server generates).
+/// Comparing its revision ensures that the generated names increase in the order of the writes.
+const SEQUENCE: &str = "/v2/sequence";
 /// A key that records the v2 action of a deletion, such as `compareAndDelete`, in the same revision. It is written only
 /// if the action differs from the one that `wait=true` clients would infer from the deleted node.
 pub(super) const DELETION_MARKER: &str = crate::api::rpc::V2_DELETION_MARKER;
 
 /// The transaction for a v2 write, which is valid as long as the state seen when its path was looked up still holds.
 #[derive(Default)]
-pub(super) struct Plan {
-    pub compares: Vec<pb::Compare>,
+struct Plan {
+    compares: Vec<pb::Compare>,
     /// The operations on keys other than the node's own.
-    pub operations: Vec<pb::RequestOp>,
+    operations: Vec<pb::RequestOp>,
     is_dir: bool,
     stored: StoredNode,
 }
@@ -39,8 +45,7 @@ impl V2Api {
             return Ok(event);
         }
         let retries = async {
-            // In-order keys are ordered by their own queue, which lets their retries succeed together.
-            let _retry_guard = if change.is_in_order { None } else { Some(self.retries.lock().await) };
+            let _retry_guard = self.retries.lock().await;
             loop {
                 if let Some(event) = self.attempt(user, path, change).await? {
                     return Ok(event);
@@ -65,11 +70,18 @@ impl V2Api {
         if response_bytes > SMALL_BYTES {
             drop(user.account.take(Lane::Responses, response_bytes).await?);
         }
-        if change.is_in_order {
-            return Box::pin(self.post(user, path, change)).await;
+        let next_index = self.kv.reader.revision().0 + 1;
+        let path = if change.is_in_order {
+            NodePath::parse(&format!("{path}/{next_index:020}"))?
+        } else {
+            path.clone()
+        };
+        let permissions = user.may_change(&path)?;
+        let (found, index) = self.look_up(user, &path, 0)?;
+        // Another writer may have taken the name that was generated for this in-order key since it was chosen.
+        if change.is_in_order && index >= next_index && matches!(found, Lookup::Found(_)) {
+            return Ok(None);
         }
-        let permissions = user.may_change(path)?;
-        let (found, index) = self.look_up(user, path, 0)?;
         if path.is_root() && change.action != NodeAction::CompareAndDelete {
             return Err(V2Fault::RootReadOnly.at(index, "/"));
         }
@@ -79,24 +91,32 @@ impl V2Api {
         if matches!(change.action, NodeAction::Delete | NodeAction::CompareAndDelete) {
             return self.delete(user, found.node(index)?, change, index).await;
         }
-        let plan = plan(path, found, change, (permissions, index))?;
-        let ttl = match change.ttl {
-            None => NodeTtl::default(),
-            Some(seconds) => self.grant_ttl(user, seconds).await?,
-        };
-        self.write(user, path.clone(), plan, ttl).await
+        let mut plan = plan(&path, found, change, (permissions, index))?;
+        if change.is_in_order {
+            plan.compares.push(modified_before(SEQUENCE.into(), next_index));
+            plan.operations.push(put(SEQUENCE.into(), Bytes::new(), 0));
+        }
+        self.write(user, path, plan, change.ttl).await
     }
 
-    /// Proposes a planned write. Returns `None` if it must be retried.
-    pub(super) async fn write(
+    async fn write(
         &self,
         user: &V2User,
         path: NodePath,
         plan: Plan,
-        NodeTtl { lease, expires_millis }: NodeTtl,
+        ttl: Option<i64>,
     ) -> Result<Option<NodeEvent>, V2Error> {
         let Plan { compares, mut operations, is_dir, mut stored } = plan;
-        stored.expires_millis = expires_millis;
+        let mut lease = 0;
+        if let Some(ttl) = ttl {
+            stored.expires_millis = Some(now_millis().saturating_add(ttl * 1000));
+            lease = self
+                .lease
+                .lease_grant(user.request(pb::LeaseGrantRequest { id: 0, ttl }))
+                .await?
+                .into_inner()
+                .id;
+        }
         operations.push(put(path.key(is_dir), stored.encode(), if is_dir { 0 } else { lease }));
         if is_dir {
             operations.extend(set_timer(&path, lease));
@@ -163,9 +183,24 @@ impl V2Api {
     fn revoke_replaced_leases(&self, user: &V2User, result: &TxnResult) {
         result.pairs.iter().for_each(|pair| self.revoke_unused_lease(user, pair.lease));
     }
+
+    /// Revokes a lease in the background if no key is attached to it. Without this, every refresh of a node's TTL would
+    /// leave a lease behind until that lease expires.
+    fn revoke_unused_lease(&self, user: &V2User, id: i64) {
+        if id == 0 || !self.lease.leases.keys(LeaseId(id)).is_empty() {
+            return;
+        }
+        let (service, request) = (self.lease.clone(), user.request(pb::LeaseRevokeRequest { id }));
+        tokio::spawn(async move {
+            if let Err(status) = service.lease_revoke(request).await {
+                tracing::debug!(%status, "cannot revoke the old lease of a v2 key; it will expire \
+                                          automatically");
+            }
+        });
+    }
 }
 
-pub(super) fn plan(
+fn plan(
     path: &NodePath,
     found: Lookup,
     change: &NodeChange,

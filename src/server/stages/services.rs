@@ -57,7 +57,7 @@ impl Stages {
             peer: peer.clone().server(),
             members: peer,
             budget: self.budget.clone(),
-            v2: config.listen.v2.then(|| Arc::new(services.v2_api(self.v2.clone()))),
+            v2: config.listen.v2.then(|| Arc::new(services.v2_api(self.v2_passwords.clone()))),
             services,
             http,
             reporter: self.reporter(config, &handles.consensus),
