@@ -113,6 +113,11 @@
       linear: true
       before: [{times: $n/200, clients: 4, do: [Txn: {success: [each 100, request_put: *put]}]}]
       do: [Status, Compact: {revision: $/header/revision, physical: true}]
+    - name: HashKV after a compaction
+      linear: true
+      before: [{times: $n/200, clients: 4, do: [Txn: {success: [each 100, request_put: *put]}]}, do: [Status, Compact: {revision: $/header/revision, physical: true}, Put: *put]]
+      times: 3
+      do: [HashKV]
     - name: member add, update, refused promotion and removal
       times: 20
       do:
@@ -132,6 +137,7 @@
     - {name: watch of 20 old events, linear: true, do: [open Watch: [create_request: {<<: *all, start_revision: 2}], events: 20]}
     - {name: watch of 20 old events in fragments, linear: true, do: [open Watch: [create_request: {<<: *all, start_revision: 2, fragment: true}], events: 20]}
     - {name: put, via: [grpc, tls, json], linear: true, times: 20, do: [Put: *large]}
+    - {name: put that 20 watch, linear: true, before: [do: [open Watch: [each 20, create_request: *all], responses: 20]], times: 5, do: [Put: *large, events: 20]}
 
 - name: large keys
   size: 1000
@@ -321,7 +327,7 @@
         - decklog UserGrantRole: {user: root, role: root}
         - decklog AuthEnable
   rows:
-    - {name: get with a password, before: [do: [basic: 'root:secret']], times: 10, do: [GET: /v2/keys/$k]}
+    - {name: get with a password, before: [do: [basic: 'root:secret', GET: /v2/keys/$k]], times: 10, do: [GET: /v2/keys/$k]}
 
 - name: commands
   size: 50000
