@@ -225,7 +225,7 @@ pub async fn start(mut config: Config, max_open_files: usize, given: Opened) -> 
         config.member = discovery::find(&config.name, &config.member, discovery).await?;
         config.listen.check_separate_addresses()?;
     }
-    let opened = startup.open(&config, &server_tls, given.store).await?;
+    let opened = startup.open(&config, &server_tls, &listeners, given.store).await?;
     // Check the addresses again. After the first startup, only the stored membership shows whether there are other
     // voters; the flags do not.
     if !opened.node.is_only_voter() {

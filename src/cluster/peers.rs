@@ -62,6 +62,7 @@ pub use join_policy::JoinPolicy;
 use link::Link;
 pub use outbound::Outbound;
 pub use requests::{AskError, KnownCluster, ask_members, request_change};
+pub(crate) use requests::{ask_members_before_bootstrap, response_before_bootstrap};
 pub use service::PeerService;
 pub use snapshot_fetch::{FetchError, SnapshotFetch};
 pub(crate) use status::STATUS_PATH;

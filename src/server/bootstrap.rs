@@ -6,6 +6,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::{Error, new_cluster};
+use crate::api::front::listener::ServiceListener;
+use crate::api::front::startup_probes::StartupProbes;
 use crate::base::ids::MemberId;
 use crate::cluster::peers::{self, KnownCluster};
 use crate::cluster::start::{FixedClusterState, Wait};
@@ -32,6 +34,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 pub async fn new_identity(
     config: &Config,
     cluster_state: FixedClusterState,
+    listeners: &[ServiceListener],
     tls: &Tls,
 ) -> Result<MemberIdentity, Error> {
     let MemberConfig { id, cluster_id, initial, .. } = &config.member;
@@ -43,7 +46,7 @@ pub async fn new_identity(
     }
     // If no peer responds, the peers have most likely not started yet. Should this member have lost its data, a peer
     // that has met it before rejects it later.
-    if let Ok(known) = peers::ask_members(&other_urls, tls).await {
+    if let Some(known) = find_running_cluster(&other_urls, listeners, tls).await? {
         check_new(config, &known)?;
     }
     Ok(MemberIdentity {
@@ -54,6 +57,21 @@ pub async fn new_identity(
         has_log: false,
         incarnation: new_incarnation(),
     })
+}
+
+/// Returns the cluster that one of the other initial members already runs. Meanwhile, tells peers with the same question
+/// that this member has no data. Once the result is known, their calls wait in the listen backlog for the full server.
+async fn find_running_cluster(
+    other_urls: &[String],
+    listeners: &[ServiceListener],
+    tls: &Tls,
+) -> Result<Option<KnownCluster>, Error> {
+    if other_urls.is_empty() {
+        return Ok(None);
+    }
+    let _responder = StartupProbes::before_bootstrap(listeners)?;
+    let known = peers::ask_members_before_bootstrap(other_urls, tls).await;
+    Ok(known.inspect_err(|error| tracing::debug!(%error, "no other member runs a cluster")).ok())
 }
 
 /// Returns whether another initial member already runs the cluster that this configuration would bootstrap.

@@ -20,6 +20,7 @@ use tokio::task::spawn_blocking;
 
 use super::open::{self, OpenedDataDir, OpenedLog, OpenedStore, ServerTls};
 use super::{Error, bootstrap, certificates, convert, new_cluster};
+use crate::api::front::listener::ServiceListener;
 use crate::cluster::start::{
     self, BackupContent, BackupEnd, Decider, Directory, DiskSpace, ForcedRecovery, LocalMember, NextStep,
     PeerResponse, PersistedState, PollRequest, RoundInput, StartStatus, WaitLog, stored_view, unix_millis,
@@ -110,13 +111,14 @@ impl Startup {
         &mut self,
         config: &Config,
         tls: &ServerTls,
+        listeners: &[ServiceListener],
         restored: Option<OpenedStore>,
     ) -> Result<OpenedDataDir, Error> {
         self.config = Arc::new(config.clone());
         let metrics = self.metrics.clone();
         let opening = tokio::select! {
             biased;
-            decided = self.until_decided() => decided?,
+            decided = self.until_decided(listeners) => decided?,
             () = certificates::run(tls.clone(), metrics.clone()) => unreachable!("it runs until it is dropped"),
         };
         (self.lock, self.inspected, self.damage) = (None, None, None);
@@ -162,7 +164,7 @@ impl Startup {
         wal.finish_opening(config, store, metrics)
     }
 
-    async fn until_decided(&mut self) -> Result<Opening, Error> {
+    async fn until_decided(&mut self, listeners: &[ServiceListener]) -> Result<Opening, Error> {
         let mut responses = None;
         loop {
             let (directory, space) = self.read_directory()?;
@@ -201,7 +203,7 @@ impl Startup {
                     })?;
                 }
                 NextStep::InitFromFlags(fixed_state) => {
-                    return bootstrap::new_identity(&self.config, fixed_state, &self.tls)
+                    return bootstrap::new_identity(&self.config, fixed_state, listeners, &self.tls)
                         .await
                         .map(Opening::New);
                 }

@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::connection_limits::ConnectionLimits;
+use super::dispatch::HttpScope;
 use super::listener::{self, ServiceListener, Workers};
 use super::not_serving::NotServing;
 use crate::telemetry::metrics::Metrics;
@@ -34,6 +35,15 @@ impl StartupProbes {
     pub fn begin(listeners: &[ServiceListener], metrics: &Metrics) -> io::Result<Self> {
         let for_probes = listeners.iter().filter(|listener| listener.serves.is_for_probes());
         Self::start_on(for_probes, NotServing::Starting(metrics.clone(), None), async {})
+    }
+
+    /// Starts responding to peers as a member that is about to bootstrap. Listeners that also serve clients or probes
+    /// are left out, because their connections must wait in the listen backlog.
+    pub(crate) fn before_bootstrap(listeners: &[ServiceListener]) -> io::Result<Self> {
+        let for_peers = listeners.iter().filter(|ServiceListener { serves, .. }| {
+            serves.peer && !serves.grpc && serves.http == HttpScope::None
+        });
+        Self::start_on(for_peers, NotServing::BeforeBootstrap, async {})
     }
 
     /// Starts responding on the given listeners as a member that is not serving. Connections wait in the kernel's

@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use http::HeaderMap;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Status, TimeoutExpired};
 
@@ -22,6 +24,10 @@ use crate::wire::peer::peer_client::PeerClient;
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a requested membership change. It is longer than the leader's own wait for the outcome.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// gRPC metadata key with which a member that is about to bootstrap marks its request for the member list.
+const BEFORE_BOOTSTRAP: &str = "decklog-before-bootstrap";
+/// Error message with which a member that is about to bootstrap responds to another such member.
+const NO_MEMBER_LIST: &str = "it is about to bootstrap, and has no member list yet";
 
 /// A cluster as one of its members knows it.
 #[derive(Clone, Debug, PartialEq)]
@@ -51,18 +57,46 @@ pub enum AskError {
 /// # Errors
 /// `AskError::Members` if no URL returns the list.
 pub async fn ask_members(urls: &[String], tls: &Tls) -> Result<KnownCluster, AskError> {
-    let mut failed = Vec::new();
+    ask_in_turn(urls, &MetadataMap::new(), tls).await
+}
+
+/// Fetches the member list as `ask_members` does, for a member that is about to bootstrap. Peers that are about to
+/// bootstrap too respond at once, so members that start together do not wait for each other.
+///
+/// # Errors
+/// `AskError::Members` if no URL returns the list.
+pub(crate) async fn ask_members_before_bootstrap(
+    urls: &[String],
+    tls: &Tls,
+) -> Result<KnownCluster, AskError> {
+    let mut metadata = MetadataMap::new();
+    metadata.insert(BEFORE_BOOTSTRAP, MetadataValue::from_static("true"));
+    ask_in_turn(urls, &metadata, tls).await
+}
+
+/// Returns the immediate response of a member that is about to bootstrap, for the gRPC call with these headers. Only
+/// `ask_members_before_bootstrap` gets one. A joining member makes a fixed number of attempts, so immediate errors
+/// would make it give up before the cluster has started.
+pub(crate) fn response_before_bootstrap(headers: &HeaderMap) -> Option<Status> {
+    headers.contains_key(BEFORE_BOOTSTRAP).then(|| Status::unavailable(NO_MEMBER_LIST))
+}
+
+async fn ask_in_turn(urls: &[String], metadata: &MetadataMap, tls: &Tls) -> Result<KnownCluster, AskError> {
+    let (mut failed, mut timeout) = (Vec::new(), MEMBERS_TIMEOUT);
     for url in urls {
         let attempt = async {
-            let channel = connect(url, tls, MEMBERS_TIMEOUT).await?;
-            let status = match PeerClient::new(channel).members(pb::MembersRequest {}).await {
+            let channel = connect(url, tls, timeout).await?;
+            let mut request = tonic::Request::new(pb::MembersRequest {});
+            request.metadata_mut().clone_from(metadata);
+            let status = match PeerClient::new(channel).members(request).await {
                 Ok(response) => return Ok(response),
                 Err(status) => status,
             };
             // A member that is still starting lets the call time out. After any other error, probe whether a different
             // server listens at the URL.
             let is_timeout = status.message() == TimeoutExpired(()).to_string();
-            let why = if is_timeout { None } else { foreign::probe(url, tls).await };
+            let is_member = is_timeout || status.message() == NO_MEMBER_LIST;
+            let why = if is_member { None } else { foreign::probe(url, tls).await };
             Err(format!("{url}: {}", why.as_deref().unwrap_or(status.message())))
         };
         match attempt.await {
@@ -72,7 +106,16 @@ pub async fn ask_members(urls: &[String], tls: &Tls) -> Result<KnownCluster, Ask
                 let (removed, started) = (ids(removed), ids(started));
                 return Ok(KnownCluster { id: ClusterId(cluster_id), members, removed, begun: started });
             }
-            Err(why) if why.ends_with(&TimeoutExpired(()).to_string()) => failed.push(why),
+            // The next unresponsive peer gets the time that this one has not used. If several members have lost their
+            // data, that peer may be the only one that can refuse them, and may still be opening its store.
+            Err(why) if why.ends_with(NO_MEMBER_LIST) => {
+                timeout += MEMBERS_TIMEOUT;
+                failed.push(why);
+            }
+            Err(why) if why.ends_with(&TimeoutExpired(()).to_string()) => {
+                timeout = MEMBERS_TIMEOUT;
+                failed.push(why);
+            }
             Err(why) => match etcd::fetch_members(url, tls).await {
                 Some(known) => return Ok(known),
                 None => failed.push(why),

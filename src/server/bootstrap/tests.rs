@@ -1,4 +1,4 @@
-//! Tests `--rejoin` against fake members.
+//! Tests `--rejoin` and the check before a bootstrap against fake members.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,7 +14,10 @@ use tonic::{Request, Response, Status, Streaming};
 use tower_service::Service;
 
 use super::*;
+use crate::api::front::dispatch::{HttpScope, ListenerServices};
+use crate::api::front::listener::Security;
 use crate::config::Invocation;
+use crate::net::Listener;
 use crate::net::testing::no_tls;
 use crate::wire::peer as wire;
 use crate::wire::peer::peer_server::{Peer, PeerServer};
@@ -104,8 +107,21 @@ impl Peer for FakePeer {
 
 /// Runs a fake member with this ID until the test ends, and returns its peer URL.
 async fn serve(id: u64, cluster: &Arc<Mutex<Cluster>>) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    let (listener, url) = listen();
+    serve_on(listener, id, cluster);
+    url
+}
+
+/// Returns a socket whose connections wait in the listen backlog, and its URL.
+fn listen() -> (std::net::TcpListener, String) {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    listener.set_nonblocking(true).expect("the socket is open");
     let url = format!("http://{}", listener.local_addr().expect("a bound socket has an address"));
+    (listener, url)
+}
+
+fn serve_on(listener: std::net::TcpListener, id: u64, cluster: &Arc<Mutex<Cluster>>) {
+    let listener = TcpListener::from_std(listener).expect("the socket is open");
     let fake = PeerServer::new(FakePeer { id, cluster: cluster.clone() });
     tokio::spawn(async move {
         loop {
@@ -119,17 +135,16 @@ async fn serve(id: u64, cluster: &Arc<Mutex<Cluster>>) -> String {
             tokio::spawn(connection);
         }
     });
-    url
 }
 
 fn member(id: u64, url: &str) -> pb::Member {
     pb::Member { id, name: format!("m{id}"), peer_ur_ls: vec![url.to_owned()], ..pb::Member::default() }
 }
 
-fn config(data_dir: &std::path::Path, initial: &str) -> Config {
+fn config(data_dir: &std::path::Path, initial: &str, flag: &str) -> Config {
     let args = [
         "--name=own",
-        "--rejoin",
+        flag,
         &format!("--data-dir={}", data_dir.display()),
         &format!("--initial-cluster={initial}"),
         &format!("--initial-advertise-peer-urls={LOCAL_URL}"),
@@ -151,8 +166,9 @@ async fn a_member_rejoins_despite_lost_responses() {
     let members = vec![member(LOCAL_ID, LOCAL_URL), member(FOLLOWER, &follower), member(LEADER, &leader)];
     cluster.lock().members = members;
     let dir = tempfile::tempdir().expect("a folder");
-    let config = config(&dir.path().join("data"), &format!("own={LOCAL_URL},other={follower}"));
-    let identity = new_identity(&config, FixedClusterState::Rejoin, &no_tls()).await.expect("it rejoins");
+    let config = config(&dir.path().join("data"), &format!("own={LOCAL_URL},other={follower}"), "--rejoin");
+    let identity =
+        new_identity(&config, FixedClusterState::Rejoin, &[], &no_tls()).await.expect("it rejoins");
     assert!(identity.joins && identity.member != MemberId(LOCAL_ID));
     let ids: Vec<_> = identity.members.iter().map(|member| member.id.0).collect();
     assert_eq!(ids, [FOLLOWER, LEADER, identity.member.0]);
@@ -172,4 +188,53 @@ async fn a_refused_membership_change_is_reported() {
     let error = refused.expect_err("it does not lead").to_string();
     assert!(error.starts_with("no member could change the membership: http://"), "{error}");
     assert!(error.ends_with("not leader"), "{error}");
+}
+
+/// Runs `check` with the peer URL of an empty member that is about to bootstrap. That member waits for unresponsive peers
+/// meanwhile.
+async fn beside_empty_member(check: impl AsyncFnOnce(String)) {
+    let unresponsive: Vec<_> = (0..30).map(|_| listen()).collect();
+    let peers: Vec<_> = unresponsive.iter().map(|(_, url)| format!("other={url}")).collect();
+    let dir = tempfile::tempdir().expect("a folder");
+    let initial = format!("own={LOCAL_URL},{}", peers.join(","));
+    let config = config(&dir.path().join("data"), &initial, "--initial-cluster-state=new");
+    let ((socket, url), tls) = (listen(), no_tls());
+    let serves = ListenerServices { grpc: false, http: HttpScope::None, peer: true };
+    let listeners =
+        [ServiceListener { socket: Listener::Tcp(socket), serves, security: Security::default() }];
+    tokio::select! {
+        _ = new_identity(&config, FixedClusterState::New, &listeners, &tls) => panic!("it did not wait for its peers"),
+        () = check(url) => {}
+    }
+}
+
+#[tokio::test]
+async fn members_that_bootstrap_together_do_not_wait_for_each_other() {
+    beside_empty_member(async |empty| {
+        let known = peers::ask_members_before_bootstrap(&[empty], &no_tls()).await;
+        let error = known.expect_err("it has no list").to_string();
+        assert!(error.ends_with("has no member list yet"), "{error}");
+    })
+    .await;
+}
+
+/// The member with data responds only after two calls of a joining member have timed out at the empty one.
+#[tokio::test]
+async fn an_empty_peer_shortens_neither_a_join_nor_the_wait_for_a_member_with_data() {
+    beside_empty_member(async |empty| {
+        let ((opening, with_data), tls) = (listen(), no_tls());
+        let mut urls = vec![empty.clone(); 30];
+        urls.push(with_data);
+        let open_slowly = async {
+            for _ in 0..2 {
+                let known = peers::ask_members(std::slice::from_ref(&empty), &tls).await;
+                let error = known.expect_err("it has no list").to_string();
+                assert!(error.ends_with("Timeout expired"), "{error}");
+            }
+            serve_on(opening, LEADER, &Arc::default());
+        };
+        let (known, ()) = tokio::join!(peers::ask_members_before_bootstrap(&urls, &tls), open_slowly);
+        assert!(known.expect("the member with data responds").begun.contains(&MemberId(LOCAL_ID)));
+    })
+    .await;
 }

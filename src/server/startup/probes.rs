@@ -1,5 +1,6 @@
 //! Chooses the listeners that respond while the server is still starting: the metrics and client URLs, and with
-//! `--initial-cluster-state=auto` or during a forced recovery also the peer URLs.
+//! `--initial-cluster-state=auto` or during a forced recovery also the peer URLs. `server/bootstrap` responds
+//! on the peer URLs itself while it checks whether the member may bootstrap.
 
 use std::time::{Duration, Instant};
 
