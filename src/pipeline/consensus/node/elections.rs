@@ -111,6 +111,11 @@ impl Node {
         // End the peer's snapshot backoff. Its last snapshot may have failed for lack of space, and it may have
         // restarted with more.
         self.snapshot_backoffs.members.remove(&peer);
+        // A ReadIndex request that was sent to the leader without a connection is lost. Start another round, so that its
+        // readers do not wait for the timeout.
+        if peer == self.leader() {
+            self.reads.drop_rounds();
+        }
         if self.members.voters().contains(&peer.0)
             && let Some(delay) = self.campaign_delay(MemberId(INVALID_ID))
         {

@@ -91,3 +91,23 @@ fn a_read_request_has_its_term() {
     assert_eq!((request.get_msg_type(), request.to), (MessageType::MsgReadIndex, 2));
     assert_eq!((request.log_term, request.term), (2, 0));
 }
+
+/// A starting member may receive a heartbeat before its own link to the leader is connected.
+#[test]
+fn a_read_request_is_repeated_when_the_link_to_the_leader_connects() {
+    let disk = MemoryDisk::default();
+    let mut follower = node_of(&disk, Membership::new(voters(3)), WalOptions::default());
+    follower.receive(message(MessageType::MsgHeartbeat)).expect("accepted");
+    let (reply, _receiver) = tokio::sync::oneshot::channel();
+    let reply_queue = crate::base::reply_queue::ReplyQueue::current();
+    follower.read(crate::pipeline::consensus::ReadReply { reply, reply_queue });
+    let sends_request = |follower: &mut Node| {
+        follower.start_queued();
+        run(follower).iter().any(|message| message.get_msg_type() == MessageType::MsgReadIndex)
+    };
+    assert!(sends_request(&mut follower));
+    follower.reachable(MemberId(3));
+    assert!(!sends_request(&mut follower), "that peer is not the leader");
+    follower.reachable(MemberId(2));
+    assert!(sends_request(&mut follower));
+}
