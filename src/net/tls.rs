@@ -10,6 +10,7 @@ mod chain;
 mod expiry;
 pub(crate) mod files;
 pub mod fuzzing;
+mod groups;
 mod p521;
 mod revocations;
 mod self_signed;
@@ -42,6 +43,7 @@ pub use arguments::TlsArguments;
 pub use certificate::Certificate;
 use chain::{Defect, TrustedCas};
 pub(crate) use expiry::ChainExpiry;
+use groups::ServerConfigs;
 use revocations::Revocations;
 use verify::{ClientVerifier, Rules, ServerVerifier};
 
@@ -92,7 +94,7 @@ struct Shared {
 
 /// The rustls configurations built from the certificate files. A reload replaces them as a whole.
 struct Credentials {
-    server: Option<Arc<ServerConfig>>,
+    server: Option<ServerConfigs>,
     client: TlsConnector,
     trusted: Arc<TrustedCas>,
     local: Vec<LocalCertificate>,
@@ -254,25 +256,9 @@ impl Credentials {
         let server = match identity {
             Some(pair) => {
                 let certified = certified(pair, &provider, &trusted, &mut local)?;
-                let builder = ServerConfig::builder_with_provider(provider.clone())
-                    .with_protocol_versions(&versions(&config.protocol))
-                    .map_err(Error::Protocol)?;
-                let builder = if config.requires_client_certificates() {
-                    if trusted.subjects().is_empty() {
-                        return Err(Error::NoAuthorities);
-                    }
-                    let verifier = ClientVerifier { trusted: trusted.clone(), rules: rules.clone() };
-                    builder.with_client_cert_verifier(Arc::new(verifier))
-                } else {
-                    builder.with_no_client_auth()
-                };
-                let mut server = builder.with_cert_resolver(certified);
-                server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-                // Session resumption is disabled, because it would admit a client whose certificate was revoked since
-                // its last connection.
-                server.session_storage = Arc::new(NoServerSessionStorage {});
-                server.send_tls13_tickets = 0;
-                Some(Arc::new(server))
+                let build =
+                    |provider| server(config, provider, (trusted.clone(), rules.clone()), certified.clone());
+                Some(ServerConfigs::new(&provider, build)?)
             }
             None => None,
         };
@@ -280,6 +266,32 @@ impl Credentials {
         let client = client(config, &provider, (trusted.clone(), rules), presented, &mut local)?;
         Ok(Self { server, client: TlsConnector::from(Arc::new(client)), trusted, local })
     }
+}
+
+fn server(
+    config: &TlsConfig,
+    provider: Arc<CryptoProvider>,
+    (trusted, rules): (Arc<TrustedCas>, Arc<Rules>),
+    certified: Arc<SingleCertAndKey>,
+) -> Result<ServerConfig, Error> {
+    let builder = ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(&versions(&config.protocol))
+        .map_err(Error::Protocol)?;
+    let builder = if config.requires_client_certificates() {
+        if trusted.subjects().is_empty() {
+            return Err(Error::NoAuthorities);
+        }
+        builder.with_client_cert_verifier(Arc::new(ClientVerifier { trusted, rules }))
+    } else {
+        builder.with_no_client_auth()
+    };
+    let mut server = builder.with_cert_resolver(certified);
+    server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    // Session resumption is disabled, because it would admit a client whose certificate was revoked since its last
+    // connection.
+    server.session_storage = Arc::new(NoServerSessionStorage {});
+    server.send_tls13_tickets = 0;
+    Ok(server)
 }
 
 fn client(
@@ -338,7 +350,7 @@ fn certified(
 
 fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
     let mut provider = aws_lc_rs::default_provider();
-    provider.kx_groups.push(&p521::P521);
+    provider.kx_groups = groups::ALL.to_vec();
     if !protocol.suites.is_empty() {
         // As in Go, the TLS 1.3 cipher suites are not configurable, so they all stay enabled.
         provider.cipher_suites.retain(|suite| suite.tls13().is_some() || protocol.suites.contains(suite));

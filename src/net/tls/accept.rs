@@ -8,15 +8,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rustls::server::Acceptor;
 use rustls::{
     AlertDescription, CertificateError, Error as TlsError, InvalidMessage, PeerIncompatible, PeerMisbehaved,
-    ServerConfig,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Notify;
 use tokio::time::timeout;
-use tokio_rustls::{TlsAcceptor, TlsStream};
+use tokio_rustls::{LazyConfigAcceptor, TlsStream, server};
 
+use super::groups::ServerConfigs;
 use super::{Tls, address};
 use crate::net::{Socket, Stream};
 
@@ -117,14 +118,13 @@ impl Tls {
         socket: Socket,
         allows_plaintext: bool,
     ) -> Result<Stream, HandshakeError> {
-        let mut server = self.0.current.load().server.clone();
-        server.iter_mut().for_each(|server| Arc::make_mut(server).alpn_protocols.reverse());
+        let server = self.0.current.load().server.clone().map(ServerConfigs::with_reversed_alpn);
         self.accept_with(server, socket, allows_plaintext).await
     }
 
     async fn accept_with(
         &self,
-        server: Option<Arc<ServerConfig>>,
+        server: Option<ServerConfigs>,
         socket: Socket,
         allows_plaintext: bool,
     ) -> Result<Stream, HandshakeError> {
@@ -140,7 +140,7 @@ impl Tls {
 
     async fn handshake(
         &self,
-        server: Option<Arc<ServerConfig>>,
+        server: Option<ServerConfigs>,
         socket: Socket,
         allows_plaintext: bool,
     ) -> Result<Stream, HandshakeError> {
@@ -152,8 +152,7 @@ impl Tls {
         let Some(server) = server else {
             return Err(HandshakeError::Other(io::Error::other("this server has no certificate")));
         };
-        let accepted = TlsAcceptor::from(server).accept(socket).into_fallible().await;
-        let stream = match accepted {
+        let stream = match negotiate(server, socket).await {
             Ok(stream) => stream,
             Err((error, socket)) => {
                 let_client_read_alert(socket).await;
@@ -168,6 +167,21 @@ impl Tls {
         }
         Ok(stream)
     }
+}
+
+/// Reads the client's hello, and continues the handshake with the configuration that suits it. An error comes with the
+/// socket.
+async fn negotiate(
+    configs: ServerConfigs,
+    socket: Socket,
+) -> Result<server::TlsStream<Socket>, (io::Error, Socket)> {
+    let start = {
+        let mut acceptor = LazyConfigAcceptor::new(Acceptor::default(), socket);
+        let start = (&mut acceptor).await;
+        start.map_err(|error| (error, acceptor.take_io().expect("a failed acceptor keeps its socket")))?
+    };
+    let config = configs.for_client(&start.client_hello());
+    start.into_stream(config).into_fallible().await
 }
 
 /// Drains the socket briefly, so that a rejected client can read the TLS alert that was already written. Closing the

@@ -167,6 +167,25 @@ async fn unusual_clients_connect_or_are_explained() {
     assert_eq!(server.launch.log().matches(warning).count(), 1, "{}", server.launch.log());
 }
 
+#[tokio::test]
+async fn a_client_gets_its_first_curve_after_one_hello() {
+    let (_dir, authority) = authority();
+    let (launch, url) = with_tls(decklog_program(), &authority, &[]);
+    let _server = Server::launch(launch).await;
+    for (offered, chosen) in [
+        ("-tls1_3 -groups X25519:P-256:P-384:P-521", "X25519"),
+        ("-tls1_3 -groups P-256:P-384:X25519", "ECDH, prime256v1"),
+        ("-tls1_3 -groups P-384:X25519:P-256", "ECDH, secp384r1"),
+        ("-tls1_3 -groups P-521:P-384:X25519", "ECDH, secp521r1"),
+        ("-tls1_2 -groups X25519:P-256:P-384", "X25519"),
+    ] {
+        let args = format!("s_client -msg -connect {} {offered}", url.trim_start_matches("https://"));
+        let output = openssl(&authority.file(""), &args);
+        assert_eq!(output.matches("ClientHello").count(), 1, "{offered}: {output}");
+        assert!(output.contains(&format!("Temp Key: {chosen}")), "{offered}: {output}");
+    }
+}
+
 #[test]
 fn pem_files_with_extra_text_are_read_or_explained() {
     let (_dir, authority) = authority();
