@@ -113,15 +113,6 @@ impl Target {
     /// # Errors
     /// The connection error for the last address, or the reason why the TLS handshake failed.
     pub async fn connect(&self, tls: &Tls, wire_protocol: WireProtocol) -> io::Result<Stream> {
-        self.connect_with(|| tls, wire_protocol).await
-    }
-
-    /// Connects to the server, and calls `tls` only if the URL requires TLS, so that the settings can be loaded lazily.
-    pub(crate) async fn connect_with<'a>(
-        &self,
-        tls: impl FnOnce() -> &'a Tls,
-        wire_protocol: WireProtocol,
-    ) -> io::Result<Stream> {
         let (socket, host) = match &self.location {
             Location::Host(host, port) => {
                 let stream = match &self.proxy {
@@ -134,7 +125,7 @@ impl Target {
         };
         socket.set_nodelay()?;
         if self.is_secure {
-            tls().connect(socket, self.server_name.as_deref().unwrap_or(host), wire_protocol).await
+            tls.connect(socket, self.server_name.as_deref().unwrap_or(host), wire_protocol).await
         } else {
             Ok(Stream::Plain(socket))
         }

@@ -20,7 +20,7 @@ mod verify;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
@@ -96,7 +96,7 @@ struct Shared {
 struct Credentials {
     server: Option<ServerConfigs>,
     client: TlsConnector,
-    trusted: Arc<TrustedCas>,
+    trusted: Arc<LazyLock<TrustedCas>>,
     local: Vec<LocalCertificate>,
 }
 
@@ -271,7 +271,7 @@ impl Credentials {
 fn server(
     config: &TlsConfig,
     provider: Arc<CryptoProvider>,
-    (trusted, rules): (Arc<TrustedCas>, Arc<Rules>),
+    (trusted, rules): (Arc<LazyLock<TrustedCas>>, Arc<Rules>),
     certified: Arc<SingleCertAndKey>,
 ) -> Result<ServerConfig, Error> {
     let builder = ServerConfig::builder_with_provider(provider)
@@ -297,7 +297,7 @@ fn server(
 fn client(
     config: &TlsConfig,
     provider: &Arc<CryptoProvider>,
-    (trusted, rules): (Arc<TrustedCas>, Arc<Rules>),
+    (trusted, rules): (Arc<LazyLock<TrustedCas>>, Arc<Rules>),
     presented: Option<&KeyPair>,
     local: &mut Vec<LocalCertificate>,
 ) -> Result<ClientConfig, Error> {
@@ -366,18 +366,11 @@ fn versions(protocol: &Protocol) -> Vec<&'static SupportedProtocolVersion> {
     versions.into_iter().filter(|(is_on, _)| *is_on).map(|(_, version)| version).collect()
 }
 
-/// Loads the CAs from the configured file or, as in Go, from the system's trust store if no file is set.
-fn trusted(config: &TlsConfig) -> Result<TrustedCas, Error> {
+/// Loads the CAs from the configured file or, as in Go, from the system's trust store if no file is set. That store has
+/// hundreds of files, and a process without TLS never needs them, so they are read on first use.
+fn trusted(config: &TlsConfig) -> Result<LazyLock<TrustedCas>, Error> {
+    let Some(file) = &config.trusted_ca else { return Ok(LazyLock::new(system_cas)) };
     let mut trusted = TrustedCas::default();
-    let Some(file) = &config.trusted_ca else {
-        // An empty system trust store is not an error. System CAs that cannot be parsed are skipped.
-        for certificate in rustls_native_certs::load_native_certs().certs {
-            if let Err(error) = trusted.add(certificate) {
-                tracing::debug!(%error, "ignoring an unusable system CA");
-            }
-        }
-        return Ok(trusted);
-    };
     for (index, certificate) in files::certificates(file)?.into_iter().enumerate() {
         trusted.add(certificate).map_err(|error| Error::Certificate {
             file: file.to_string(),
@@ -385,7 +378,18 @@ fn trusted(config: &TlsConfig) -> Result<TrustedCas, Error> {
             reason: error.to_string(),
         })?;
     }
-    Ok(trusted)
+    Ok(LazyLock::from(trusted))
+}
+
+/// Reads the system's trust store. An empty store is not an error, and CAs that cannot be parsed are skipped.
+fn system_cas() -> TrustedCas {
+    let mut trusted = TrustedCas::default();
+    for certificate in rustls_native_certs::load_native_certs().certs {
+        if let Err(error) = trusted.add(certificate) {
+            tracing::debug!(%error, "ignoring an unusable system CA");
+        }
+    }
+    trusted
 }
 
 fn file_versions(config: &TlsConfig) -> Vec<FileVersion> {

@@ -71,8 +71,6 @@ impl ChannelOptions {
     }
 
     pub(crate) fn tls(&self) -> &Tls {
-        // The default TLS settings are loaded lazily, because reading the system's CAs takes longer than a whole
-        // command without TLS.
         static DEFAULT: LazyLock<Tls> =
             LazyLock::new(|| TlsArguments::default().load().expect("only the files of flags can fail"));
         self.tls.as_ref().unwrap_or_else(|| &DEFAULT)
@@ -89,7 +87,7 @@ impl ChannelOptions {
     }
 
     async fn open(&self, target: &Target) -> io::Result<Stream> {
-        target.connect_with(|| self.tls(), WireProtocol::Http2).await
+        target.connect(self.tls(), WireProtocol::Http2).await
     }
 
     pub(crate) fn target(&self, endpoint: &str) -> Result<Target, Error> {

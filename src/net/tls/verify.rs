@@ -1,7 +1,7 @@
 //! Decides which certificates to accept: they must be signed by a trusted CA, have an allowed name, and not be revoked.
 //! The `chain` module finds the path to the CA.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::verify_tls13_signature_with_raw_key;
@@ -51,7 +51,7 @@ impl Rules {
 /// Verifies the certificates of clients.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
-    pub trusted: Arc<TrustedCas>,
+    pub trusted: Arc<LazyLock<TrustedCas>>,
     pub rules: Arc<Rules>,
 }
 
@@ -97,7 +97,7 @@ impl ClientCertVerifier for ClientVerifier {
 /// Verifies server certificates on outgoing connections.
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
-    pub trusted: Arc<TrustedCas>,
+    pub trusted: Arc<LazyLock<TrustedCas>>,
     pub rules: Arc<Rules>,
     /// Whether to accept any certificate. Members with self-signed certificates cannot verify each other.
     pub trusts_all: bool,

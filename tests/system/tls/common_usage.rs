@@ -186,6 +186,25 @@ async fn a_client_gets_its_first_curve_after_one_hello() {
     }
 }
 
+/// Opening a pipe without a writer blocks, so a process that reads these CAs never finishes.
+#[tokio::test]
+async fn the_cas_of_the_system_are_read_only_for_tls() {
+    let (_dir, authority) = authority();
+    let (pipe, ca) = (authority.file("pipe"), authority.file("ca.crt"));
+    assert!(Command::new("mkfifo").arg(&pipe).status().expect("mkfifo runs").success());
+    let mut launch = Launch::new(decklog_program(), &[]);
+    launch.variables.push(("SSL_CERT_FILE".into(), (&pipe).into()));
+    let plain = Server::launch(launch).await;
+    let (launch, url) = with_tls(decklog_program(), &authority, &[]);
+    let _server = Server::launch(launch).await;
+    for (url, system_cas) in [(plain.launch.client_url(), pipe), (url, ca)] {
+        let mut command = Command::new(decklog_program());
+        command.args(["ctl", "get", "key", "--endpoints", &url]).env("SSL_CERT_FILE", system_cas);
+        let output = CapturedProcess::run(&mut command, "", LIMIT).expect("the command ends");
+        assert_eq!(output.code, Some(0), "{url}: {output:?}");
+    }
+}
+
 #[test]
 fn pem_files_with_extra_text_are_read_or_explained() {
     let (_dir, authority) = authority();
