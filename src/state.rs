@@ -34,7 +34,7 @@ use crate::state::alarm::Alarms;
 use crate::state::auth::Auth;
 use crate::state::lease::Leases;
 use crate::state::members::{Members, Membership};
-use crate::state::mvcc::{Error, Keyspace, RecoveredKeyspace};
+use crate::state::mvcc::{Error, Keyspace, LeasedKeys, RecoveredKeyspace};
 use crate::storage::{self, Store, TableWrite};
 
 /// All replicated state except the key space. Only `apply` changes it. Cheap to clone; all clones share one state.
@@ -61,6 +61,16 @@ impl Tables {
             members: Members::new(members),
             auth: Auth::default(),
         }
+    }
+
+    /// Loads the tables from `store`, and checks that the lease of each key in `leased_keys` exists.
+    pub(crate) fn recover(store: &dyn Store, leased_keys: LeasedKeys) -> Result<Self, storage::Error> {
+        Ok(Self {
+            leases: Leases::recover(store, leased_keys)?,
+            alarms: Alarms::recover(store)?,
+            members: Members::new(Membership::of_store(store)?),
+            auth: Auth::recover(store)?,
+        })
     }
 
     /// Returns the rows of all tables except the member table, which a snapshot stores separately.
@@ -123,12 +133,7 @@ impl ReplicatedState {
         store: &dyn Store,
     ) -> Result<(Self, bool), storage::Error> {
         let RecoveredKeyspace { keyspace, leased_keys, compaction_is_open } = index;
-        let tables = Tables {
-            leases: Leases::recover(store, leased_keys)?,
-            alarms: Alarms::recover(store)?,
-            members: Members::new(Membership::of_store(store)?),
-            auth: Auth::recover(store)?,
-        };
+        let tables = Tables::recover(store, leased_keys)?;
         Ok((Self { keyspace, tables }, compaction_is_open))
     }
 }

@@ -14,8 +14,10 @@ use crate::cluster::backup_writer::BackupStateFile;
 use crate::config::Config;
 use crate::pipeline::consensus::{self, BEGINNING};
 use crate::state::members::Membership;
-use crate::state::mvcc::{bump_marker, meta_rows};
-use crate::state::snapshot::{IncomingSnapshot, ReceivedSnapshot};
+use crate::state::mvcc::{Recovery, bump_marker, meta_rows};
+use crate::state::snapshot::{
+    self, CheckedSnapshot, Importer, IncomingSnapshot, ReceivedSnapshot, SnapshotVerifier,
+};
 use crate::storage::datadir::{self, DataDirPaths, MemberIdentity, RestoreMark, ServiceUser};
 use crate::storage::disk::RealDisk;
 use crate::storage::wal::{Owner, Wal, WalOptions};
@@ -35,14 +37,14 @@ pub(super) const RESTORED: LogPosition =
 pub(crate) fn restore<E: From<Error>>(
     config: &Config,
     replaces: &[TimelineEnd],
-    fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
+    fill: impl FnOnce(IncomingSnapshot<Recovery<()>>, LogPosition, &Membership) -> Result<CheckedSnapshot, E>,
 ) -> Result<(), E> {
     let paths = DataDirPaths::of(&config.data_dir, config.wal_dir.as_deref());
     let user = ServiceUser::of(&paths.root);
     let new_dirs = [&paths.wal_dir, &paths.member_dir].map(|dir| missing_ancestors(dir)).concat();
     let is_wal_dir_new = !paths.wal_dir.exists();
     let marker = RestoreMark::set(&paths).map_err(Error::DataDir)?;
-    if let Err(error) = write_data_dir(config, &paths, fill) {
+    if let Err(error) = write_data_dir(config, &paths, Importer::begin_without_index, fill) {
         discard(&paths, &marker, is_wal_dir_new, &new_dirs);
         return Err(error);
     }
@@ -71,21 +73,25 @@ pub(crate) fn restore_temporary<E: From<Error>>(
 ) -> Result<OpenedStore, E> {
     let paths = DataDirPaths::of(&config.data_dir, None);
     let marker = RestoreMark::set(&paths).map_err(Error::DataDir)?;
-    let store = write_data_dir(config, &paths, fill)?;
+    let ReceivedSnapshot { state, store_swap } = write_data_dir(config, &paths, Importer::begin, fill)?;
     marker.remove().map_err(Error::DataDir)?;
-    Ok(store)
+    Ok(OpenedStore {
+        store: store_swap.staged_store.store.clone(),
+        state,
+        compaction_is_open: store_swap.compaction_is_open,
+    })
 }
 
 /// Fills a store with the state at a backup's restore point, and bumps the revision to `start_revision`. All earlier
 /// revisions count as compacted, so clients must list their keys again. `report_progress` receives the number of keys
 /// written so far.
-pub(crate) fn fill_from_backup(
+pub(crate) fn fill_from_backup<V: SnapshotVerifier>(
     (archive, replay, start_revision): (&Archive, &Replay, i64),
-    mut store: IncomingSnapshot,
+    mut store: IncomingSnapshot<V>,
     position: LogPosition,
     members: &Membership,
     report_progress: &dyn Fn(u64),
-) -> Result<ReceivedSnapshot, backup::Error> {
+) -> Result<V::Verified, backup::Error> {
     let (start_revision, mut done) = (Revision(start_revision), 0_u64);
     let rows = replay
         .rows()
@@ -123,11 +129,12 @@ fn discard(paths: &DataDirPaths, marker: &RestoreMark, is_wal_dir_new: bool, new
     }
 }
 
-fn write_data_dir<E: From<Error>>(
+fn write_data_dir<V: SnapshotVerifier, E: From<Error>>(
     config: &Config,
     paths: &DataDirPaths,
-    fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
-) -> Result<OpenedStore, E> {
+    begin: fn(&Importer) -> Result<IncomingSnapshot<V>, snapshot::Error>,
+    fill: impl FnOnce(IncomingSnapshot<V>, LogPosition, &Membership) -> Result<V::Verified, E>,
+) -> Result<V::Verified, E> {
     let (member, cluster) = (config.member.id, config.member.cluster_id);
     let members = config.member.initial.clone();
     paths.keep_etcd_out().map_err(Error::DataDir)?;
@@ -135,13 +142,14 @@ fn write_data_dir<E: From<Error>>(
     let opened = Wal::open(disk, Owner { member, cluster }, WalOptions::default());
     let (mut wal, mut content) = opened.map_err(Error::Log)?;
     let importer = importer_at(&paths.store())?;
-    let incoming = importer.begin().map_err(|error| Error::Restore(error.to_string()))?;
-    let received = fill(incoming, RESTORED, &membership_of(&members))?;
-    consensus::restart_after(&mut wal, &mut content, RESTORED, || received.keep_files())
+    let incoming = begin(&importer).map_err(|error| Error::Restore(error.to_string()))?;
+    let verified = fill(incoming, RESTORED, &membership_of(&members))?;
+    let (tables, staged_store) = V::parts(&verified);
+    consensus::restart_after(&mut wal, &mut content, RESTORED, || staged_store.keep_files())
         .map_err(Error::Log)?;
     wal.close().map_err(Error::Log)?;
-    let release = received.state.tables.needed_release();
-    received.store_swap.staged_store.activate().map_err(Error::Store)?;
+    let release = tables.needed_release();
+    staged_store.activate().map_err(Error::Store)?;
     let identity = MemberIdentity {
         member,
         cluster,
@@ -152,10 +160,5 @@ fn write_data_dir<E: From<Error>>(
     };
     super::startup::record_restore(config)?;
     datadir::complete(&paths.member_dir, &identity, release).map_err(Error::DataDir)?;
-    let ReceivedSnapshot { state, store_swap } = received;
-    Ok(OpenedStore {
-        store: store_swap.staged_store.store.clone(),
-        state,
-        compaction_is_open: store_swap.compaction_is_open,
-    })
+    Ok(verified)
 }

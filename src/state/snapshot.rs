@@ -12,6 +12,7 @@
 mod export;
 mod format;
 mod import;
+mod verify;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,6 +22,7 @@ pub(crate) use export::Chunks;
 pub use export::SnapshotSource;
 pub use format::MAX_CHUNK_BYTES;
 pub use import::{Importer, IncomingSnapshot, ReceivedSnapshot};
+pub use verify::{CheckedSnapshot, SnapshotVerifier};
 
 use crate::base::ids::{LogPosition, Revision};
 use crate::state::mvcc::{self, WriteBuffer};

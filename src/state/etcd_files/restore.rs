@@ -16,7 +16,7 @@ use crate::state::command::etcd::names;
 use crate::state::lease::{MISSING_TTL, StoredLease};
 use crate::state::members::Membership;
 use crate::state::mvcc::{bump_marker, meta_rows};
-use crate::state::snapshot::{IncomingSnapshot, ReceivedSnapshot};
+use crate::state::snapshot::{IncomingSnapshot, SnapshotVerifier};
 use crate::storage::{StoredChange, TableWrite};
 use crate::wire::KeyValue;
 use crate::wire::authpb::User;
@@ -220,13 +220,13 @@ impl Restore {
     ///
     /// # Errors
     /// `Io`, `Damaged`, or a disk error in the store.
-    pub fn fill(
+    pub fn fill<V: SnapshotVerifier>(
         self,
-        mut store: IncomingSnapshot,
+        mut store: IncomingSnapshot<V>,
         position: LogPosition,
         members: &Membership,
         copied: &mut dyn FnMut(u64),
-    ) -> Result<ReceivedSnapshot, Error> {
+    ) -> Result<V::Verified, Error> {
         let Self { file, keys, mut rows, revision, compacted, is_bumped, .. } = self;
         rows.extend(members.rows());
         store.begin_local(position, (revision, compacted), rows)?;

@@ -47,48 +47,71 @@ impl Keyspace {
     }
 }
 
-/// Builds the index of a key space from the changes in a store.
-#[derive(Default)]
-pub struct Recovery {
-    tree: TreeBuilder,
+/// Checks the changes and meta rows of a store, and builds the index of its key space. `Recovery<()>` only checks them.
+pub struct Recovery<Index = TreeBuilder> {
+    index: Index,
     leased_keys: LeasedKeys,
     last: FullRevision,
     failed: Option<Error>,
 }
 
-impl Recovery {
-    /// Adds the next change, in revision order. The first error is saved and returned by `finish`.
-    pub fn add(&mut self, stored: OutlinedChange<'_>) {
-        if self.failed.is_none() {
-            self.failed = self.try_add(stored).err();
-        }
+/// What the checks of a `Recovery` have found in a valid store.
+pub(crate) struct CheckedKeyspace<Index> {
+    pub revision: Revision,
+    /// The revision of the last scheduled compaction, or -1 if there is none.
+    pub compacted: Revision,
+    /// Whether a compaction was scheduled but not finished.
+    pub compaction_is_open: bool,
+    /// Every live key that has a lease.
+    pub leased_keys: LeasedKeys,
+    hashes: CompactionHashes,
+    index: Index,
+}
+
+impl Default for Recovery {
+    fn default() -> Self {
+        Self::with_index(TreeBuilder::default())
+    }
+}
+
+impl Recovery<()> {
+    pub(crate) fn without_index() -> Self {
+        Self::with_index(())
+    }
+}
+
+impl<Index> Recovery<Index> {
+    fn with_index(index: Index) -> Self {
+        Self { index, leased_keys: LeasedKeys::default(), last: FullRevision::default(), failed: None }
     }
 
-    fn try_add(&mut self, stored: OutlinedChange<'_>) -> Result<(), Error> {
+    /// Checks the next change, in revision order, and returns its pair unless it or an earlier change is invalid. The
+    /// first error is saved and returned by `finish_checks`.
+    pub(crate) fn check<'a>(&mut self, stored: OutlinedChange<'a>) -> Option<PairView<'a>> {
+        if self.failed.is_some() {
+            return None;
+        }
+        self.try_check(stored).map_err(|error| self.failed = Some(error)).ok()
+    }
+
+    fn try_check<'a>(&mut self, stored: OutlinedChange<'a>) -> Result<PairView<'a>, Error> {
         let pair =
             PairView::decode(stored.pair).map_err(|source| Error::DamagedPair { at: stored.at, source })?;
         check_pair(stored, pair)?;
         self.last = stored.at;
         self.leased_keys.attach(pair.key, LeaseId(if stored.tombstone { 0 } else { pair.lease }));
-        if stored.tombstone {
-            self.tree.push(pair.key, Version::tombstone(stored.at));
-            return Ok(());
-        }
-        let created = Revision(pair.create_revision);
-        let version = Version::put(stored.at, stored.pair_bytes, created, pair.version);
-        self.tree.push(pair.key, version);
-        Ok(())
+        Ok(pair)
     }
 
-    /// Returns the key space, once all changes in the store have been added.
+    /// Checks the meta rows, once all changes in the store have been checked.
     ///
     /// # Errors
     /// Storage errors, damaged pairs.
-    pub fn finish(self, store: Arc<dyn Store>) -> Result<RecoveredKeyspace, Error> {
+    pub(crate) fn finish_checks(self, store: &dyn Store) -> Result<CheckedKeyspace<Index>, Error> {
         if let Some(error) = self.failed {
             return Err(error);
         }
-        let meta = read_meta(&*store)?;
+        let meta = read_meta(store)?;
         let scheduled = revision_row(&meta, COMPACT_SCHEDULED)?;
         let finished = revision_row(&meta, COMPACT_FINISHED)?;
         let revision = revision_of(&meta)?;
@@ -100,6 +123,35 @@ impl Recovery {
                 return Err(storage::Error::Damaged { location: "the meta table".to_owned(), detail }.into());
             }
         }
+        Ok(CheckedKeyspace {
+            revision,
+            compacted,
+            compaction_is_open: scheduled > finished,
+            leased_keys: self.leased_keys,
+            hashes: CompactionHashes::from_row(meta.get(compaction_hashes::ROW), compacted)?,
+            index: self.index,
+        })
+    }
+}
+
+impl Recovery {
+    /// Adds the next change, in revision order. The first error is saved and returned by `finish`.
+    pub fn add(&mut self, stored: OutlinedChange<'_>) {
+        let Some(pair) = self.check(stored) else { return };
+        let version = match stored.tombstone {
+            true => Version::tombstone(stored.at),
+            false => Version::put(stored.at, stored.pair_bytes, Revision(pair.create_revision), pair.version),
+        };
+        self.index.push(pair.key, version);
+    }
+
+    /// Returns the key space, once all changes in the store have been added.
+    ///
+    /// # Errors
+    /// Storage errors, damaged pairs.
+    pub fn finish(self, store: Arc<dyn Store>) -> Result<RecoveredKeyspace, Error> {
+        let CheckedKeyspace { revision, compacted, compaction_is_open, leased_keys, hashes, index } =
+            self.finish_checks(&*store)?;
         let backend = Arc::new(Backend {
             write_buffer: WriteBuffer::default(),
             store,
@@ -109,12 +161,11 @@ impl Recovery {
         });
         // An unfinished compaction leaves dropped changes in the store, possibly with gaps in a key's history. Prune
         // them now so that no reader sees them. Pruning before the index is shared also avoids copying it.
-        let (mut tree, mut next_key) = (self.tree.finish(), (scheduled > finished).then(Vec::new));
+        let (mut tree, mut next_key) = (index.finish(), compaction_is_open.then(Vec::new));
         while let Some(from) = next_key {
             next_key = tree.compact_leaf(&from, compacted);
         }
         let view = View { revision, compacted, tree, backend };
-        let hashes = CompactionHashes::from_row(meta.get(compaction_hashes::ROW), compacted)?;
         let shared = SharedKeyspace {
             view: ArcSwap::from_pointee(view.clone()),
             hashes,
@@ -122,7 +173,7 @@ impl Recovery {
         };
         // Even after a finished compaction, an imported store may hold dropped changes. Pruning those can wait.
         let keyspace = Keyspace {
-            prune_from: scheduled.filter(|_| scheduled <= finished).map(|_| Vec::new()),
+            prune_from: (compacted >= Revision(0) && !compaction_is_open).then(Vec::new),
             view,
             shared: Arc::new(SharedOwner::new(shared)),
             pending: Vec::new(),
@@ -131,11 +182,7 @@ impl Recovery {
             hashes: Vec::new(),
             operations: Operations::default(),
         };
-        Ok(RecoveredKeyspace {
-            keyspace,
-            leased_keys: self.leased_keys,
-            compaction_is_open: scheduled > finished,
-        })
+        Ok(RecoveredKeyspace { keyspace, leased_keys, compaction_is_open })
     }
 }
 

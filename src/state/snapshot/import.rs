@@ -1,16 +1,14 @@
-//! Receives a snapshot and writes its chunks to a new, staged store. A second thread builds the index concurrently,
-//! because each task takes about half of the time. At the end, the state is recovered as at startup, but without
-//! reading the changes again. The staged store has no log position until then, so a partial one is never mistaken for a
-//! complete snapshot.
+//! Receives a snapshot and writes its chunks to a new, staged store. The `verify` module checks the changes meanwhile,
+//! so that they need not be read again at the end. The staged store has no log position until then, so a partial one is
+//! never mistaken for a complete snapshot.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::mpsc::{SyncSender, sync_channel};
-use std::thread::JoinHandle;
 
 use bytes::Bytes;
 
 use super::format::{Decoder, Header, Record, Row, Trailer};
+use super::verify::{IndexThread, SnapshotVerifier};
 use super::{Error, StagedStore, StoreSwap};
 use crate::base::ids::{FullRevision, LogPosition, Revision};
 use crate::state::ReplicatedState;
@@ -55,10 +53,22 @@ impl Importer {
     /// # Errors
     /// `Busy`; I/O errors.
     pub fn begin(&self) -> Result<IncomingSnapshot, Error> {
+        self.begin_with(IndexThread::start()?)
+    }
+
+    /// Begins a snapshot that this process will not serve. It gets the same checks, but no key index.
+    ///
+    /// # Errors
+    /// `Busy`; I/O errors.
+    pub(crate) fn begin_without_index(&self) -> Result<IncomingSnapshot<Recovery<()>>, Error> {
+        self.begin_with(Recovery::without_index())
+    }
+
+    fn begin_with<V>(&self, verifier: V) -> Result<IncomingSnapshot<V>, Error> {
         Ok(IncomingSnapshot {
             staged_store: StagedStore::create(&self.is_busy, || (self.create_store)())?,
             format: self.format.clone(),
-            indexing: IndexThread::start()?,
+            verifier,
             decoder: Decoder::default(),
             header: None,
             last: LastRecord::Nothing,
@@ -72,7 +82,7 @@ impl Importer {
 }
 
 /// A snapshot that is being received. Dropping it before it is finished discards all of its data.
-pub struct IncomingSnapshot {
+pub struct IncomingSnapshot<V = IndexThread> {
     staged_store: StagedStore,
     format: Option<Format>,
     decoder: Decoder,
@@ -80,7 +90,7 @@ pub struct IncomingSnapshot {
     last: LastRecord,
     batch: StoreBatch,
     batch_bytes: usize,
-    indexing: IndexThread,
+    verifier: V,
     counted: Trailer,
     is_complete: bool,
     has_failed: bool,
@@ -94,7 +104,7 @@ enum LastRecord {
     Change(FullRevision),
 }
 
-impl IncomingSnapshot {
+impl<V: SnapshotVerifier> IncomingSnapshot<V> {
     /// Adds the next chunk. After an error, the snapshot cannot be completed.
     ///
     /// # Errors
@@ -119,7 +129,7 @@ impl IncomingSnapshot {
     ///
     /// # Errors
     /// `Damaged` if data is missing or invalid; I/O errors.
-    pub fn finish(mut self) -> Result<ReceivedSnapshot, Error> {
+    pub fn finish(mut self) -> Result<V::Verified, Error> {
         let Some(header) = self.header.filter(|_| self.is_complete && !self.has_failed) else {
             return Err(Error::Damaged(INCOMPLETE.to_owned()));
         };
@@ -127,11 +137,13 @@ impl IncomingSnapshot {
         self.write_batch()?;
         let flushed = self.staged_store.store.flush()?;
         assert_eq!(flushed, header.position, "the last batch was written");
-        let received = recover(self.staged_store, self.indexing.finish(), header)?;
+        let verified =
+            self.verifier.verify(self.staged_store, header.position, (header.revision, header.compacted))?;
         if let Some(format) = self.format {
-            format.raise(received.state.tables.needed_release())?;
+            let (tables, _) = V::parts(&verified);
+            format.raise(tables.needed_release())?;
         }
-        Ok(received)
+        Ok(verified)
     }
 
     /// Starts a snapshot that is built from local data instead of being received. Takes the log position, the current
@@ -169,7 +181,7 @@ impl IncomingSnapshot {
     ///
     /// # Errors
     /// `Damaged` if data is missing or invalid; I/O errors.
-    pub fn finish_local(mut self) -> Result<ReceivedSnapshot, Error> {
+    pub fn finish_local(mut self) -> Result<V::Verified, Error> {
         self.is_complete = true;
         self.finish()
     }
@@ -177,7 +189,7 @@ impl IncomingSnapshot {
     fn write_batch(&mut self) -> Result<(), Error> {
         let batch = Arc::new(std::mem::take(&mut self.batch));
         self.batch_bytes = 0;
-        self.indexing.add(batch.clone());
+        self.verifier.add_batch(&batch);
         Ok(self.staged_store.store.write(&batch)?)
     }
 
@@ -238,54 +250,6 @@ impl IncomingSnapshot {
         self.is_complete = true;
         Ok(())
     }
-}
-
-/// Builds the key index from a snapshot's changes on its own thread, which exits when this value is dropped. The
-/// channel to that thread is unbuffered, so at most two batches are in memory. This matters because one batch can hold
-/// a record of up to 1 GiB ([`MAX_RECORD_BYTES`](super::format::MAX_RECORD_BYTES)).
-struct IndexThread {
-    batches: SyncSender<Arc<StoreBatch>>,
-    thread: JoinHandle<Recovery>,
-}
-
-impl IndexThread {
-    fn start() -> Result<Self, Error> {
-        let (batches, receiver) = sync_channel::<Arc<StoreBatch>>(0);
-        let index = move || {
-            let mut recovery = Recovery::default();
-            for batch in receiver {
-                batch.changes.iter().for_each(|change| recovery.add(change.into()));
-            }
-            recovery
-        };
-        let thread = std::thread::Builder::new().name("snapshot-index".to_owned()).spawn(index);
-        Ok(Self { batches, thread: thread.map_err(Error::Thread)? })
-    }
-
-    fn add(&self, batch: Arc<StoreBatch>) {
-        self.batches.send(batch).expect("the index thread is running");
-    }
-
-    fn finish(self) -> Recovery {
-        drop(self.batches);
-        self.thread.join().expect("the index thread has not panicked")
-    }
-}
-
-/// Recovers the replicated state from the store that a snapshot was written to, as at startup. `recovery` must already
-/// contain all changes.
-fn recover(staged_store: StagedStore, recovery: Recovery, header: Header) -> Result<ReceivedSnapshot, Error> {
-    let store = &staged_store.store;
-    let recovered = recovery.finish(store.clone())?;
-    let (state, compaction_is_open) = ReplicatedState::from_index(recovered, &**store)?;
-    let keyspace = &state.keyspace;
-    if (keyspace.revision(), keyspace.compacted()) != (header.revision, header.compacted) {
-        return Err(Error::Damaged("its rows and its header have different revisions".to_owned()));
-    }
-    let (write_buffer, position) = (keyspace.write_buffer(), header.position);
-    let store_swap =
-        StoreSwap { write_buffer, position, compacted: header.compacted, compaction_is_open, staged_store };
-    Ok(ReceivedSnapshot { state, store_swap })
 }
 
 /// A complete and durable snapshot that is not installed yet. Dropping it discards the data, unless `keep_files` was

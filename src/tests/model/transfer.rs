@@ -5,17 +5,23 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use prost::Message;
 use rand::RngExt;
 
+use crate::base::ids::{FullRevision, LogPosition, Revision};
 use crate::state::command::Kind;
 use crate::state::members::Membership;
-use crate::state::snapshot::{Chunks, Error, Importer, IncomingSnapshot, MAX_CHUNK_BYTES, ReceivedSnapshot};
-use crate::storage::{MemoryStore, Store, TableWrite};
+use crate::state::mvcc::meta_rows;
+use crate::state::snapshot::{
+    Chunks, Error, Importer, IncomingSnapshot, MAX_CHUNK_BYTES, ReceivedSnapshot, SnapshotVerifier,
+};
+use crate::storage::{MemoryStore, Store, StoredChange, TableWrite};
 use crate::tests::model::checks::HeldSnapshot;
 use crate::tests::model::naive::{NaiveModel, Pin};
 use crate::tests::model::operations::OpGenerator;
 use crate::tests::model::test_member::{StoreLocation, TestMember};
 use crate::tests::seeds::seeds;
+use crate::wire::KeyValue;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 use crate::wire::etcdserverpb::{AlarmRequest, PutRequest};
 
@@ -271,6 +277,47 @@ fn corrupt_chunks_are_rejected_and_discarded() {
         assert!(matches!(importer.begin(), Err(Error::Busy)), "two snapshots are received at once");
         drop(received);
         drop(importer.begin().expect("the next snapshot can be received"));
+    }
+}
+
+/// Writes a snapshot at revision 2 with one pair, and with `stored` as the revision in its rows. Returns its error.
+fn error_of<V: SnapshotVerifier>(
+    mut incoming: IncomingSnapshot<V>,
+    pair: &[u8],
+    stored: i64,
+) -> Option<String> {
+    let rows = meta_rows(Revision(stored), None, None);
+    incoming
+        .begin_local(LogPosition::default(), (Revision(2), Revision(-1)), rows)
+        .expect("the rows are written");
+    let change = StoredChange { at: FullRevision::new(2, 0), tombstone: false, pair: pair.to_vec().into() };
+    incoming.add(change).expect("the change is written");
+    incoming.finish_local().err().map(|error| error.to_string())
+}
+
+#[test]
+fn a_snapshot_without_an_index_gets_the_same_checks() {
+    let valid = KeyValue {
+        key: "key".into(),
+        create_revision: 2,
+        mod_revision: 2,
+        version: 1,
+        ..KeyValue::default()
+    };
+    for (pair, stored, is_valid) in [
+        (valid.encode_to_vec(), 2, true),
+        (valid.encode_to_vec(), 1, false),
+        (valid.encode_to_vec(), 3, false),
+        (KeyValue { version: 3, ..valid.clone() }.encode_to_vec(), 2, false),
+        (KeyValue { lease: 7, ..valid.clone() }.encode_to_vec(), 2, false),
+        (vec![0xff], 2, false),
+    ] {
+        let with_index = error_of(importer().0.begin().expect("it is idle"), &pair, stored);
+        assert_eq!(with_index.is_none(), is_valid, "{with_index:?}");
+        assert_eq!(
+            error_of(importer().0.begin_without_index().expect("it is idle"), &pair, stored),
+            with_index
+        );
     }
 }
 

@@ -9,7 +9,7 @@ use crate::base::ids::LogPosition;
 use crate::config::{self, Invocation};
 use crate::server;
 use crate::state::members::Membership;
-use crate::state::snapshot::{IncomingSnapshot, ReceivedSnapshot, SnapshotSource};
+use crate::state::snapshot::{IncomingSnapshot, SnapshotSource, SnapshotVerifier};
 use crate::tools::temporary::TemporaryDir;
 use crate::tools::{terminal, utl};
 
@@ -20,12 +20,12 @@ const PIN_DURATION: Duration = Duration::from_hours(365 * 24);
 pub(super) type RestoreInput<'a> = (&'a Archive, &'a Replay, i64);
 
 /// Fills a new store with the replayed state, showing a progress bar.
-pub(super) fn fill(
+pub(super) fn fill<V: SnapshotVerifier>(
     state: RestoreInput<'_>,
-    store: IncomingSnapshot,
+    store: IncomingSnapshot<V>,
     position: LogPosition,
     members: &Membership,
-) -> Result<ReceivedSnapshot, Error> {
+) -> Result<V::Verified, Error> {
     let bar = terminal::progress(state.1.keys() as u64, "writing key {pos}/{len}");
     Ok(server::fill_from_backup(state, store, position, members, &|done| bar.set_position(done))?)
 }
@@ -44,7 +44,7 @@ pub(super) fn with_state<T>(
         unreachable!("this flag prints no text");
     };
     let mut result = None;
-    server::restore(&config, &[], |store, position, members| {
+    server::restore_temporary(&config, |store, position, members| {
         let received = fill(state, store, position, members)?;
         let (keyspace, rows) = (&received.state.keyspace, received.state.tables.rows());
         let pinned = keyspace.pinned_snapshot(Instant::now() + PIN_DURATION);
