@@ -1,16 +1,17 @@
 //! Decodes a key-value pair without copying it or counting references. Startup and compactions decode every pair in
-//! the store, and need no values.
+//! the store.
 
 use prost::DecodeError;
 use prost::encoding::{self, DecodeContext, WireType, int64};
 
-/// The fields of an encoded `KeyValue`, except for its value.
+/// The fields of an encoded `KeyValue`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PairView<'a> {
     pub key: &'a [u8],
     pub create_revision: i64,
     pub mod_revision: i64,
     pub version: i64,
+    pub value: &'a [u8],
     pub lease: i64,
 }
 
@@ -26,7 +27,7 @@ impl<'a> PairView<'a> {
                 2 => int64::merge(wire_type, &mut pair.create_revision, &mut rest, context)?,
                 3 => int64::merge(wire_type, &mut pair.mod_revision, &mut rest, context)?,
                 4 => int64::merge(wire_type, &mut pair.version, &mut rest, context)?,
-                5 => _ = take_bytes(field, wire_type, &mut rest)?,
+                5 => pair.value = take_bytes(field, wire_type, &mut rest)?,
                 6 => int64::merge(wire_type, &mut pair.lease, &mut rest, context)?,
                 _ => encoding::skip_field(wire_type, field, &mut rest, context)?,
             }

@@ -83,8 +83,8 @@ proptest! {
         let repeated = pairs.each_ref().map(Message::encode_to_vec).concat();
         for bytes in [pairs[0].encode_to_vec(), repeated.clone(), damaged(repeated, at, change, cut)] {
             let decoded = KeyValue::decode(bytes.as_slice()).ok();
-            let expected = decoded.as_ref().map(|&KeyValue { ref key, create_revision, mod_revision, version, lease, .. }| {
-                PairView { key, create_revision, mod_revision, version, lease }
+            let expected = decoded.as_ref().map(|&KeyValue { ref key, create_revision, mod_revision, version, ref value, lease }| {
+                PairView { key, create_revision, mod_revision, version, value, lease }
             });
             prop_assert_eq!(PairView::decode(&bytes).ok(), expected);
         }

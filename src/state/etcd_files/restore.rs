@@ -18,8 +18,8 @@ use crate::state::members::Membership;
 use crate::state::mvcc::{bump_marker, meta_rows};
 use crate::state::snapshot::{IncomingSnapshot, SnapshotVerifier};
 use crate::storage::{StoredChange, TableWrite};
-use crate::wire::KeyValue;
 use crate::wire::authpb::User;
+use crate::wire::{KeyValue, PairView};
 
 /// The length of an encoded revision in etcd's `key` bucket, without the tombstone marker.
 pub(super) const REVISION_BYTES: usize = 17;
@@ -255,12 +255,13 @@ fn scan_keys(file: &File, keys: &BucketRoot, known: &BTreeSet<LeaseId>) -> Resul
     file.visit(keys, &mut |revision, pair| {
         pair_bytes += (revision.len() + pair.len()) as u64;
         // A tombstone has no lease, so a deleted key no longer counts as referring to a missing lease.
-        let KeyValue { key, value, lease, .. } = decode(file, pair)?;
-        has_kubernetes_objects = has_kubernetes_objects || is_kubernetes_object(&value);
+        let PairView { key, value, lease, .. } =
+            PairView::decode(&pair).map_err(|error| file.damaged(error.to_string()))?;
+        has_kubernetes_objects = has_kubernetes_objects || is_kubernetes_object(value);
         if lease != 0 && !known.contains(&LeaseId(lease)) {
             missing.insert(key.to_vec(), LeaseId(lease));
-        } else {
-            missing.remove(key.as_ref());
+        } else if !missing.is_empty() {
+            missing.remove(key);
         }
         Ok(())
     })?;
