@@ -82,17 +82,25 @@ pub(crate) struct ByteProgress {
     work: &'static str,
     bar: ProgressBar,
     next_line: Instant,
+    /// The number of bytes from which the next update is shown.
+    next_update: u64,
 }
 
 impl ByteProgress {
     const LINE_INTERVAL: Duration = Duration::from_secs(10);
+    /// Callers report every key, and an update reads the clock several times, so smaller steps are skipped.
+    const UPDATE_BYTES: u64 = 16 << 10;
 
     pub fn new(work: &'static str) -> Self {
         let bar = progress(0, "{msg}: {decimal_bytes}/{decimal_total_bytes}").with_message(work);
-        Self { work, bar, next_line: Instant::now() + Self::LINE_INTERVAL }
+        Self { work, bar, next_line: Instant::now() + Self::LINE_INTERVAL, next_update: 0 }
     }
 
     pub fn set(&mut self, done: u64, total: u64) {
+        if done < self.next_update {
+            return;
+        }
+        self.next_update = done.saturating_add(Self::UPDATE_BYTES);
         self.bar.set_length(total);
         self.bar.set_position(done);
         if self.bar.is_hidden() && Instant::now() >= self.next_line {
