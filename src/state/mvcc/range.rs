@@ -2,10 +2,11 @@
 //! only the index where possible, so that only the pairs in the response are read from the store.
 
 mod leases;
-
-use std::cell::Cell;
+mod scan;
+mod sort;
 
 use bytes::Bytes;
+pub(super) use sort::max_held_rows;
 
 use super::Error;
 use super::history::{PairLocation, Version};
@@ -13,9 +14,8 @@ use super::read::Snapshot;
 use super::source::Source;
 use super::tree::Entry;
 use crate::base::ids::Revision;
-use crate::base::yielding::YieldCounter;
 use crate::wire::etcdserverpb::RangeRequest;
-use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::wire::etcdserverpb::range_request::SortTarget;
 use crate::wire::{EncodedKeyValue, KeyValue};
 
 /// The keys that a request selects by `key` and `range_end`.
@@ -36,9 +36,6 @@ impl KeyRange {
         }
     }
 }
-
-/// A range that may return more keys than this is counted first, so that its result is allocated only once.
-const MANY_ROWS: usize = 4096;
 
 /// Estimating the cost of a range stops after examining about this many keys.
 const MAX_ESTIMATED_KEYS: usize = 1024;
@@ -185,11 +182,7 @@ impl Source<'_> {
         let KeyRange::Span(from, to) = KeyRange::new(&request.key, &request.range_end) else {
             return 1;
         };
-        let wanted = match usize::try_from(request.limit) {
-            // The range reads one extra key to determine `more`.
-            Ok(limit @ 1..) if can_limit_walk(request) => limit + 1,
-            _ => usize::MAX,
-        };
+        let wanted = scan::max_visited(request);
         if wanted > MAX_ESTIMATED_KEYS {
             let live = self.view.tree.count_live(&from, to.as_deref()).min(wanted as u64);
             if live > MAX_ESTIMATED_KEYS as u64 {
@@ -198,8 +191,8 @@ impl Source<'_> {
         }
         // The range also visits deleted keys that no compaction has removed yet.
         let older = Some(request.revision).filter(|at| (1..self.view.revision.0).contains(at)).map(Revision);
-        let visited =
-            self.view.tree.range(&from, to.as_deref()).count_visited(wanted, older, MAX_ESTIMATED_KEYS);
+        let (bounds, direction) = ((&from[..], to.as_deref()), scan::direction(request));
+        let visited = self.view.tree.count_visited(bounds, direction, wanted, older, MAX_ESTIMATED_KEYS);
         let examined = older.map_or(0, |at| {
             let at_most = MAX_ESTIMATED_KEYS * EXAMINED_PER_PAIR;
             self.view.tree.count_examined(&from, to.as_deref(), at, at_most)
@@ -232,18 +225,15 @@ impl Source<'_> {
             return Ok(RangeSelection { result, locations: Vec::new() });
         }
         let limit = usize::try_from(request.limit).unwrap_or(0);
-        let fetch = if limit > 0 && can_limit_walk(request) { limit + 1 } else { usize::MAX };
-        let count = |found| as_count(if found < fetch { found } else { self.count(&range, at) });
+        let count = |existing: Option<usize>| as_count(existing.unwrap_or_else(|| self.count(&range, at)));
         if is_plain(request) {
-            let mut locations = self.map_visible(&range, at, fetch, |_, version| version.location);
-            result.count = count(locations.len());
+            let (mut locations, existing) = self.selected(&range, at, request, |_, version| version.location);
+            result.count = count(existing);
             result.more = apply_limit(&mut locations, limit);
             return Ok(RangeSelection { result, locations });
         }
-        let mut rows = self.rows(&range, at, fetch);
-        result.count = count(rows.len());
-        filter(&mut rows, request, &self.options.steps());
-        self.sort(&mut rows, request)?;
+        let (mut rows, existing) = self.sorted_rows(&range, at, request)?;
+        result.count = count(existing);
         result.more = apply_limit(&mut rows, limit);
         let mut locations = Vec::new();
         match (request.keys_only, request.sort_target()) {
@@ -267,50 +257,41 @@ impl Source<'_> {
         }
     }
 
-    /// Returns the size of the pairs that sorting this range by value reads, or 0 if the revision is unavailable.
-    pub fn sorted_bytes(&self, request: &RangeRequest) -> usize {
-        let Ok(at) = self.resolve(request.revision) else { return 0 };
-        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0 && can_limit_walk(request));
-        let (range, bytes) = (KeyRange::new(&request.key, &request.range_end), Cell::new(0));
-        let add = |_, version: Version| bytes.set(bytes.get() + version.location.length());
-        self.map_visible(&range, at, limit.map_or(usize::MAX, |limit| limit.saturating_add(1)), add);
-        bytes.get()
-    }
-
-    /// Returns the first `limit` keys in the range that exist at `at`, in order.
-    pub fn rows<'a>(&'a self, range: &'a KeyRange, at: Revision, limit: usize) -> Vec<Row<'a>> {
-        self.map_visible(range, at, limit, |entry, version| (entry.key(), version))
-    }
-
-    /// Calls `convert` for the first `limit` keys that exist at `at`, and returns the results.
-    fn map_visible<'a, T>(
+    /// Returns the keys that `scan` selects, each converted by `convert`, with the result of `scan`.
+    fn selected<'a, T>(
         &'a self,
         range: &'a KeyRange,
         at: Revision,
-        limit: usize,
+        request: &RangeRequest,
         convert: impl Fn(Entry<'a>, Version) -> T,
-    ) -> Vec<T> {
-        let visible = |entry: Entry<'a>| {
-            let version = entry.history().at(at)?;
-            (!version.is_tombstone()).then(|| convert(entry, version))
-        };
-        match range {
-            KeyRange::One(key) => {
-                self.view.tree.entry(key).and_then(visible).into_iter().take(limit).collect()
+    ) -> (Vec<T>, Option<usize>) {
+        let (mut selected, at_most) = (Vec::new(), scan::max_selected(request));
+        let existing = self.scan(range, at, request, |entry, version| {
+            self.reserve(&mut selected, range, at_most);
+            selected.push(convert(entry, version));
+        });
+        (selected, existing)
+    }
+
+    /// Returns the rows of the response in order, and one more if the limit omits any. Also returns the result of
+    /// `scan`.
+    fn sorted_rows<'a>(
+        &'a self,
+        range: &'a KeyRange,
+        at: Revision,
+        request: &RangeRequest,
+    ) -> Result<(Vec<Row<'a>>, Option<usize>), Error> {
+        let in_key_order = || self.selected(range, at, request, |entry, version| (entry.key(), version));
+        Ok(match request.sort_target() {
+            SortTarget::Key => in_key_order(),
+            SortTarget::Version => self.first_by_rank(range, at, request, |version| version.version),
+            SortTarget::Create => self.first_by_rank(range, at, request, |version| version.created.0),
+            SortTarget::Mod => self.first_by_rank(range, at, request, |version| version.modified().main.0),
+            SortTarget::Value => {
+                let (rows, existing) = in_key_order();
+                (self.first_by_value(rows, request)?, existing)
             }
-            KeyRange::Span(from, to) => {
-                let mut rows = Vec::new();
-                if limit > MANY_ROWS {
-                    // Reserve the capacity up front, because a growing vector needs up to three times its final memory.
-                    let live = self.view.tree.count_live(from, to.as_deref());
-                    rows.reserve_exact(usize::try_from(live).unwrap_or(0).min(limit));
-                }
-                let steps = self.options.steps();
-                let all = self.view.tree.range(from, to.as_deref()).inspect(|_| steps.step());
-                rows.extend(all.filter_map(visible).take(limit));
-                rows
-            }
-        }
+        })
     }
 
     fn pairs<'a>(
@@ -334,32 +315,6 @@ impl Source<'_> {
     fn without_values(&self, rows: &[Row<'_>]) -> Result<Vec<EncodedKeyValue>, Error> {
         let pairs = self.decoded(rows)?.into_iter();
         Ok(pairs.map(|pair| (&KeyValue { value: Bytes::new(), ..pair }).into()).collect())
-    }
-
-    /// Sorts by the target of the request. Equal rows stay in key order.
-    fn sort(&self, rows: &mut Vec<Row<'_>>, request: &RangeRequest) -> Result<(), Error> {
-        let target = request.sort_target();
-        let order = match request.sort_order() {
-            SortOrder::None if target == SortTarget::Key => return Ok(()),
-            SortOrder::None => SortOrder::Ascend,
-            order => order,
-        };
-        let descend = order == SortOrder::Descend;
-        let steps = self.options.steps();
-        match target {
-            SortTarget::Key if descend => rows.reverse(),
-            SortTarget::Key => {}
-            SortTarget::Version => sort_by(rows, descend, &steps, |row| row.1.version),
-            SortTarget::Create => sort_by(rows, descend, &steps, |row| row.1.created),
-            SortTarget::Mod => sort_by(rows, descend, &steps, |row| row.1.modified().main),
-            SortTarget::Value => {
-                let pairs = self.decoded(rows)?.into_iter();
-                let mut with_values: Vec<_> = pairs.map(|pair| pair.value).zip(rows.drain(..)).collect();
-                sort_by(&mut with_values, descend, &steps, |(value, _)| value.clone());
-                rows.extend(with_values.into_iter().map(|(_, row)| row));
-            }
-        }
-        Ok(())
     }
 
     /// Returns every key in the range that currently exists, decoded. Unless `values` is set, the value and lease are
@@ -410,42 +365,10 @@ fn apply_limit<T>(rows: &mut Vec<T>, limit: usize) -> bool {
     is_more
 }
 
-/// Checks whether the request returns whole pairs in key order, without filters. Only their locations are then needed
-/// from the index.
+/// Checks whether the request returns whole pairs in ascending or descending key order. Only their locations are then
+/// needed from the index.
 pub(super) fn is_plain(request: &RangeRequest) -> bool {
-    can_limit_walk(request) && request.sort_target() == SortTarget::Key && !request.keys_only
-}
-
-/// Checks whether the index scan can stop at the limit, which requires that no filter or sort order is set.
-fn can_limit_walk(request: &RangeRequest) -> bool {
-    request.sort_order() == SortOrder::None && !has_filters(request)
-}
-
-fn has_filters(request: &RangeRequest) -> bool {
-    request.min_mod_revision != 0
-        || request.max_mod_revision != 0
-        || request.min_create_revision != 0
-        || request.max_create_revision != 0
-}
-
-fn filter(rows: &mut Vec<Row<'_>>, request: &RangeRequest, steps: &YieldCounter) {
-    if !has_filters(request) {
-        return;
-    }
-    let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
-    rows.retain(|(_, version)| {
-        steps.step();
-        within(version.modified().main.0, request.min_mod_revision, request.max_mod_revision)
-            && within(version.created.0, request.min_create_revision, request.max_create_revision)
-    });
-}
-
-fn sort_by<T, K: Ord>(rows: &mut [T], descend: bool, steps: &YieldCounter, rank: impl Fn(&T) -> K) {
-    rows.sort_by(|left, right| {
-        steps.step();
-        let order = rank(left).cmp(&rank(right));
-        if descend { order.reverse() } else { order }
-    });
+    request.sort_target() == SortTarget::Key && !request.keys_only
 }
 
 /// Builds a pair from the index alone, without value and lease.

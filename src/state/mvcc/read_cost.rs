@@ -1,6 +1,6 @@
 //! Estimates the time and the memory of a read from the index, before the read begins.
 
-use super::range::is_plain;
+use super::range::{is_plain, max_held_rows};
 use super::read::Snapshot;
 use crate::wire::etcdserverpb::range_request::SortTarget;
 use crate::wire::etcdserverpb::request_op::Request;
@@ -20,7 +20,7 @@ pub(crate) struct ReadCost {
     pub bytes: usize,
     /// Whether stored pairs must be read to get their leases, in which case even a few keys may be slow.
     pub reads_leases: bool,
-    /// The ranges that sort by value, and therefore load all of their pairs.
+    /// The ranges that sort by value, and therefore hold values in memory.
     sorts: Vec<(Snapshot, RangeRequest)>,
 }
 
@@ -68,7 +68,12 @@ impl ReadCost {
             false if sorts_values || request.keys_only => PAIR_BYTES,
             false => ROW_BYTES,
         };
-        self.bytes += keys as usize * bytes_per_key;
+        let held = (keys as usize).min(max_held_rows(request));
+        self.bytes += held * bytes_per_key;
+        if sorts_values {
+            // A sort by value lists all keys before it loads their values.
+            self.bytes += (keys as usize - held) * ROW_BYTES;
+        }
     }
 
     /// Checks whether a range sorts by value. If so, the memory estimate is too low until `count_sorts` is called.

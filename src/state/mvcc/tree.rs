@@ -7,6 +7,7 @@
 
 mod builder;
 mod count;
+mod descending;
 mod leaf;
 mod pruning;
 
@@ -31,6 +32,13 @@ const INNER_SMALL: usize = INNER_CHILDREN / 4;
 #[derive(Clone, Default)]
 pub struct Tree {
     root: Option<Arc<Node>>,
+}
+
+/// The order in which the keys of a range are visited.
+#[derive(Clone, Copy, Debug)]
+pub enum Direction {
+    Ascending,
+    Descending,
 }
 
 #[derive(Clone)]
@@ -208,23 +216,9 @@ impl<'a> Range<'a> {
         *next <= *self.in_range.get_or_insert_with(|| inner.child_of(to))
     }
 
-    /// Counts the keys that the iterator must visit to find `live` keys that exist, either now or at revision `at`. If
-    /// some keys of a leaf do not exist, the whole leaf counts. Stops at about `at_most` keys.
-    pub fn count_visited(mut self, live: usize, at: Option<Revision>, at_most: usize) -> usize {
-        let (mut visited, mut found) = (0, 0);
-        while found < live
-            && visited < at_most
-            && let Some((leaf, slots)) = self.leaf.take()
-        {
-            let length = slots.len();
-            let live_here =
-                at.map_or_else(|| leaf.live_in(slots.clone()), |at| leaf.live_at(slots.clone(), at));
-            let live_here = usize::try_from(live_here).unwrap_or(usize::MAX);
-            visited += if live_here == length { length.min(live - found) } else { length };
-            found += live_here;
-            self.next_leaf();
-        }
-        visited
+    /// Iterates over the remaining leaves, each with its slots that are in the range.
+    fn leaves(mut self) -> impl Iterator<Item = (&'a Leaf, std::ops::Range<usize>)> {
+        std::iter::from_fn(move || self.leaf.take().inspect(|_| self.next_leaf()))
     }
 }
 

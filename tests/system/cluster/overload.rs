@@ -165,6 +165,9 @@ async fn impossible_requests_fail_with_their_cause() {
     let refusal = kv.range(floods::by_value()).await.expect_err("the values exceed a quarter of the memory");
     assert!(refusal.message().contains("but the per-request limit is 16 MiB"), "{refusal}");
     assert_eq!(scrape(&cluster, 0).value("decklog_memory_refusals_total", &[("pool", "answers")]), 1.0);
+    // With a limit, the sort holds only a few of the values.
+    let first = kv.range(pb::RangeRequest { limit: 1, ..floods::by_value() }).await.expect("the sort fits");
+    assert_eq!(first.get_ref().kvs[0].decode().expect("a pair").key, data_key(250));
     // A plain range succeeds even if it is larger than all memory pools, because it is read while it is sent.
     let list =
         kv.max_decoding_message_size(usize::MAX).range(floods::list(KEYS)).await.expect("the list is sent");

@@ -1,4 +1,4 @@
-//! Tests of the cost estimate for reads. Reads with a low estimate run on the threads that serve connections.
+//! Tests of sorted ranges, and of the cost estimate for reads. Reads with a low estimate run on the threads that serve connections.
 
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use crate::state::mvcc::ReadCost;
 use crate::storage::MemoryStore;
 use crate::wire::etcdserverpb::Compare;
 use crate::wire::etcdserverpb::TxnRequest;
+use crate::wire::etcdserverpb::range_request::SortOrder;
 
 const KEYS: u16 = 1000;
 
@@ -50,6 +51,7 @@ fn estimate_includes_deleted_keys() {
         !is_long(&RangeRequest { revision: before, limit: 10, ..everything() }),
         "counting the other keys is quick"
     );
+    assert!(is_long(&first(1, SortTarget::Key, SortOrder::Descend)), "deleted keys precede the last key");
     let last = RangeRequest { key: vec![0xff].into(), ..everything() };
     assert_eq!(snapshot.estimate(&last), 1);
     // Create a key that is live now but did not exist at the requested revision. It must not end the estimate early.
@@ -69,4 +71,71 @@ fn estimate_includes_compares() {
     assert!(ReadCost::for_txn(&snapshot, &one).keys >= u64::from(KEYS));
     let compare = vec![Compare { range_end: Bytes::new(), ..compare }; 3];
     assert_eq!(ReadCost::for_txn(&snapshot, &TxnRequest { compare, ..TxnRequest::default() }).keys, 3);
+}
+
+fn first(limit: i64, target: SortTarget, order: SortOrder) -> RangeRequest {
+    RangeRequest { limit, sort_target: target.into(), sort_order: order.into(), ..everything() }
+}
+
+/// Creates a thousand keys with values of 1000 bytes, in scattered order. Every sort target has many equal rows.
+fn scattered_keys() -> Snapshot {
+    let mut keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
+    for command in 0..250 {
+        let mut write = keyspace.write();
+        for number in command * 7..(command + 1) * 7 {
+            let key = (number * 37 % KEYS).to_be_bytes();
+            write.put(Bytes::copy_from_slice(&key), vec![(number % 91) as u8; 1000].into(), LeaseId(0));
+        }
+    }
+    keyspace.publish();
+    keyspace.reader().snapshot()
+}
+
+#[test]
+fn a_limit_returns_the_start_of_the_whole_sorted_range() {
+    let snapshot = scattered_keys();
+    let rank = |target, pair: &KeyValue| match target {
+        SortTarget::Key => i64::from(pair.key[0]) << 8 | i64::from(pair.key[1]),
+        SortTarget::Version => pair.version,
+        SortTarget::Create => pair.create_revision,
+        SortTarget::Mod => pair.mod_revision,
+        SortTarget::Value => pair.value[0].into(),
+    };
+    let read = |request: &RangeRequest| {
+        let RangeResult { pairs, count, more, .. } = snapshot.range(request).expect("read");
+        (pairs.iter().map(|pair| pair.decode().expect("a pair")).collect::<Vec<_>>(), count, more)
+    };
+    for (revision, min_mod_revision) in [(0, 0), (120, 30)] {
+        let (mut all, count, _) = read(&RangeRequest { revision, ..everything() });
+        all.retain(|pair| pair.mod_revision >= min_mod_revision);
+        for target in (0..5).map(|target| SortTarget::try_from(target).expect("a target")) {
+            for (order, sign) in [(SortOrder::Ascend, 1), (SortOrder::Descend, -1)] {
+                let mut sorted = all.clone();
+                sorted.sort_by_key(|pair| sign * rank(target, pair));
+                for limit in [1, 10, 200, all.len() as i64 - 1, all.len() as i64, i64::MAX] {
+                    let request = RangeRequest { revision, min_mod_revision, ..first(limit, target, order) };
+                    let length = all.len().min(limit as usize);
+                    let expected = (sorted[..length].to_vec(), count, length < all.len());
+                    assert!(read(&request) == expected, "{request:?}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_limit_bounds_the_cost_of_a_sorted_range() {
+    let snapshot = scattered_keys();
+    let cost = |request: &RangeRequest| ReadCost::for_range(&snapshot, request).count_sorts();
+    for order in [SortOrder::Ascend, SortOrder::Descend] {
+        let by_key = first(10, SortTarget::Key, order);
+        assert_eq!(cost(&by_key).keys, 11);
+        assert_eq!(cost(&RangeRequest { min_mod_revision: 9, ..by_key }).keys, u64::from(KEYS));
+        for target in [SortTarget::Mod, SortTarget::Value] {
+            let (limited, whole) = (cost(&first(10, target, order)), cost(&first(0, target, order)));
+            assert_eq!(limited.keys, u64::from(KEYS));
+            assert!(limited.bytes < whole.bytes / 3, "{} of {} bytes", limited.bytes, whole.bytes);
+        }
+        assert!(cost(&first(0, SortTarget::Value, order)).bytes > usize::from(KEYS) * 1000);
+    }
 }

@@ -4,6 +4,7 @@
 use std::ops::{ControlFlow, RangeInclusive};
 
 use super::super::history::{History, Version};
+use super::super::tree::Direction;
 use super::super::{Change, Error, KeyRange};
 use super::Snapshot;
 use crate::base::ids::Revision;
@@ -51,7 +52,7 @@ impl Snapshot {
         let (tree, mut keys) = (&self.view.tree, single_keys.len());
         for (from, to) in &spans {
             let at_most = (max_keys + 1).saturating_sub(keys);
-            keys += tree.range(from, *to).count_visited(usize::MAX, None, at_most);
+            keys += tree.count_visited((&from[..], *to), Direction::Ascending, usize::MAX, None, at_most);
         }
         if keys > max_keys {
             return None;

@@ -4,7 +4,7 @@
 use std::ops::{ControlFlow, Range};
 
 use super::leaf::Leaf;
-use super::{Node, Tree};
+use super::{Direction, Node, Tree};
 use crate::base::ids::Revision;
 use crate::base::yielding::YieldCounter;
 
@@ -62,6 +62,33 @@ impl Tree {
         examined
     }
 
+    /// Counts the keys that a scan of `from..to` must visit to find `live` keys that exist, either now or at revision
+    /// `at`. If some keys of a leaf do not exist, the whole leaf counts. Stops at about `at_most` keys.
+    pub fn count_visited(
+        &self,
+        (from, to): (&[u8], Option<&[u8]>),
+        direction: Direction,
+        live: usize,
+        at: Option<Revision>,
+        at_most: usize,
+    ) -> usize {
+        let (mut visited, mut found) = (0, 0);
+        let add = |(leaf, slots): (&Leaf, Range<usize>)| {
+            let length = slots.len();
+            let live_here =
+                at.map_or_else(|| leaf.live_in(slots.clone()), |at| leaf.live_at(slots.clone(), at));
+            let live_here = usize::try_from(live_here).unwrap_or(usize::MAX);
+            visited += if live_here == length { length.min(live - found) } else { length };
+            found += live_here;
+            if found < live && visited < at_most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        };
+        let _stopped = match direction {
+            Direction::Ascending => self.range(from, to).leaves().try_for_each(add),
+            Direction::Descending => self.descending_leaves(from, to).try_for_each(add),
+        };
+        visited
+    }
+
     fn visit_counted<'a>(
         &'a self,
         from: &[u8],
@@ -100,9 +127,7 @@ impl Node {
     ) -> ControlFlow<()> {
         match self {
             Self::Leaf(leaf) => {
-                let slot = |key| leaf.keys.find(key).unwrap_or_else(|slot| slot);
-                let end = to.map_or(leaf.newest.len(), slot);
-                let slots = from.map_or(0, slot).min(end)..end;
+                let slots = leaf.slots_in(from, to);
                 visit(if is_current {
                     Counted::Live(leaf.live_in(slots))
                 } else {

@@ -87,6 +87,13 @@ impl Leaf {
         History::new(self.newest[slot], self.numbers.0[slot], &self.older)
     }
 
+    /// Returns the slots of the keys in `from..to`. A bound that is `None` excludes no key.
+    pub fn slots_in(&self, from: Option<&[u8]>, to: Option<&[u8]>) -> Range<usize> {
+        let slot = |key| self.keys.find(key).unwrap_or_else(|slot| slot);
+        let end = to.map_or(self.newest.len(), slot);
+        from.map_or(0, slot).min(end)..end
+    }
+
     pub fn live_in(&self, slots: Range<usize>) -> u64 {
         slots.len() as u64 - u64::from(self.deleted.count(slots))
     }

@@ -40,6 +40,7 @@ fn check(tree: &Tree, model: &Model) {
         .map(|entry| (entry.key().to_vec(), entry.history().versions().collect()))
         .collect();
     assert_eq!(&all, model);
+    assert!(tree.descending(&[], None).map(|entry| entry.key()).eq(model.keys().rev().map(Vec::as_slice)));
     let live = model.values().filter(|versions| !versions.last().unwrap().is_tombstone()).count();
     assert_eq!(tree.live(), live as u64);
     assert_eq!(tree.live_bytes(&[], None), model.values().map(|versions| live_bytes(versions)).sum::<u64>());
@@ -56,21 +57,28 @@ fn check_ranges(tree: &Tree, model: &Model, from: &[u8], to: &[u8]) {
     let expected: Vec<_> = model.iter().filter(|(key, _)| from <= &key[..] && &key[..] < to).collect();
     let found: Vec<_> = tree.range(from, Some(to)).map(|entry| entry.key().to_vec()).collect();
     assert_eq!(found, expected.iter().map(|(key, _)| (*key).clone()).collect::<Vec<_>>());
+    let descending = tree.descending(from, Some(to)).map(|entry| entry.key());
+    assert!(descending.eq(found.iter().rev().map(Vec::as_slice)));
     let live = expected.iter().filter(|(_, versions)| !versions.last().unwrap().is_tombstone()).count();
     assert_eq!(tree.count_live(from, Some(to)), live as u64);
     assert_eq!(
         tree.live_bytes(from, Some(to)),
         expected.iter().map(|(_, versions)| live_bytes(versions)).sum::<u64>()
     );
-    let visited = |live, at_most| tree.range(from, Some(to)).count_visited(live, None, at_most);
-    assert_eq!(visited(usize::MAX, usize::MAX), expected.len());
-    if live == expected.len() {
-        assert_eq!(visited(3, usize::MAX), live.min(3));
+    let mut are_live: Vec<_> =
+        expected.iter().map(|(_, versions)| !versions.last().unwrap().is_tombstone()).collect();
+    for direction in [Direction::Ascending, Direction::Descending] {
+        let visited = |live, at_most| tree.count_visited((from, Some(to)), direction, live, None, at_most);
+        assert_eq!(visited(usize::MAX, usize::MAX), expected.len());
+        if live == expected.len() {
+            assert_eq!(visited(3, usize::MAX), live.min(3));
+        }
+        let through_first = are_live.iter().position(|is_live| *is_live);
+        let through_first = through_first.map_or(expected.len(), |position| position + 1);
+        assert!((through_first..through_first + LEAF_KEYS).contains(&visited(1, usize::MAX)));
+        assert!(visited(usize::MAX, 1) <= LEAF_KEYS);
+        are_live.reverse();
     }
-    let through_first = expected.iter().position(|(_, versions)| !versions.last().unwrap().is_tombstone());
-    let through_first = through_first.map_or(expected.len(), |position| position + 1);
-    assert!((through_first..through_first + LEAF_KEYS).contains(&visited(1, usize::MAX)));
-    assert!(visited(usize::MAX, 1) <= LEAF_KEYS);
 }
 
 /// Checks the tree's key counts at the older revision `at` against the model.
@@ -93,7 +101,8 @@ fn check_count(tree: &Tree, model: &Model, (from, to): (&[u8], &[u8]), at: i64) 
     assert!(tree.count_examined(from, Some(to), Revision(at), 1) <= LEAF_KEYS);
     let first =
         in_range.iter().position(|(_, versions)| visible(versions)).map_or(in_range.len(), |it| it + 1);
-    let visited = tree.range(from, Some(to)).count_visited(1, Some(Revision(at)), usize::MAX);
+    let visited =
+        tree.count_visited((from, Some(to)), Direction::Ascending, 1, Some(Revision(at)), usize::MAX);
     assert!((first..first + LEAF_KEYS).contains(&visited), "{visited} passed to find {first}");
 }
 
@@ -198,4 +207,5 @@ fn keys_in_order_fill_the_leaves() {
     assert_eq!(tree.count_live(b"key00099990", None), 10);
     assert_eq!(tree.live_bytes(b"key00000010", Some(b"key00090010")), 9 * 90_000);
     assert_eq!(tree.range(b"key00050000", None).count(), 50_000);
+    assert_eq!(tree.descending(b"key00000010", Some(b"key00090010")).count(), 90_000);
 }

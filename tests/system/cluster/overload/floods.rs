@@ -205,11 +205,12 @@ pub fn list(keys: usize) -> pb::RangeRequest {
     pb::RangeRequest { key: data_key(0), range_end: data_key(keys), ..Default::default() }
 }
 
+/// A range that holds all values in memory to sort them, but returns none.
 pub fn by_value() -> pb::RangeRequest {
     pb::RangeRequest {
         sort_target: SortTarget::Value.into(),
         sort_order: SortOrder::Descend.into(),
-        limit: 1,
+        keys_only: true,
         ..list(KEYS)
     }
 }
