@@ -8,6 +8,7 @@ mod checksum;
 mod directory;
 mod etcd;
 pub mod jwt;
+mod name_map;
 mod passwords;
 mod permissions;
 mod sessions;
@@ -31,6 +32,7 @@ use crate::wire::etcdserverpb::request_op::Request as Operation;
 use crate::wire::log::auth_change::Kind as Change;
 use crate::wire::log::{Login, Requester};
 
+use checksum::AuthHashes;
 use jwt::Jwt;
 
 pub use directory::UserDirectory;
@@ -71,6 +73,8 @@ pub struct Auth {
     /// Changed rows of the auth table that `take_rows` has not yet returned for storing. Only `apply` takes this lock.
     rows: Arc<Mutex<Vec<TableWrite>>>,
     sessions: Sessions,
+    /// The hashes from which the checksum of `directory` is computed. Only `apply` takes this lock.
+    hashes: Arc<Mutex<AuthHashes>>,
     /// Recent checksums of the users and roles. `apply` records them, and the consistency check between members reads
     /// them.
     checksums: Arc<Mutex<RecentChecksums>>,
@@ -104,12 +108,25 @@ impl Auth {
     /// A disk error, or an invalid row.
     pub fn recover(store: &dyn Store) -> Result<Self, Error> {
         let auth = Self::default();
-        auth.publish(Arc::new(UserDirectory::of_store(store)?));
+        auth.load(Arc::new(UserDirectory::of_store(store)?));
         Ok(auth)
     }
 
     pub fn is_enabled(&self) -> bool {
         self.is_enabled.load(Ordering::Acquire)
+    }
+
+    /// Replaces all users and roles.
+    fn load(&self, directory: Arc<UserDirectory>) {
+        *self.hashes.lock() = AuthHashes::of(&directory);
+        self.publish(directory);
+    }
+
+    /// Publishes the result of a change that wrote `rows`.
+    fn commit(&self, changed: UserDirectory, rows: Vec<TableWrite>) {
+        self.hashes.lock().update(&self.directory.load(), &changed, &rows);
+        self.rows.lock().extend(rows);
+        self.publish(Arc::new(changed));
     }
 
     fn publish(&self, directory: Arc<UserDirectory>) {
@@ -167,8 +184,7 @@ impl Auth {
             }
             _ => {}
         }
-        self.rows.lock().extend(rows);
-        self.publish(Arc::new(changed));
+        self.commit(changed, rows);
         Ok(())
     }
 
@@ -180,8 +196,7 @@ impl Auth {
     ) -> Result<(), AuthError> {
         let mut changed = UserDirectory::clone(&self.directory.load());
         let rows = changed.grant_as_etcd(&request.name, request.perm.as_ref())?;
-        self.rows.lock().extend(rows);
-        self.publish(Arc::new(changed));
+        self.commit(changed, rows);
         Ok(())
     }
 
@@ -194,7 +209,7 @@ impl Auth {
         if received.revision() != self.directory.load().revision() {
             self.sessions.end_all();
         }
-        self.publish(received);
+        self.load(received);
     }
 
     /// Returns the rows of the auth table that have changed since the last call.

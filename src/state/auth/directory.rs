@@ -1,10 +1,12 @@
 //! Users and roles as plain data, with etcd's rules for changing them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 
+use super::name_map::NameMap;
 use super::permissions::{Access, Permissions};
 use super::{AuthError, Identity, ROOT};
 use crate::base::prefix::KeySpan;
@@ -16,18 +18,19 @@ use crate::wire::log::auth_change::Kind as Change;
 /// The first byte of a row's key, which gives the kind of row. The status row holds the enabled flag and the auth
 /// revision.
 const STATUS: u8 = b's';
-const USER: u8 = b'u';
-const ROLE: u8 = b'r';
+pub(super) const USER: u8 = b'u';
+pub(super) const ROLE: u8 = b'r';
 
+/// The users and roles. A clone shares them with the original.
 #[derive(Clone, Debug, PartialEq)]
 pub struct UserDirectory {
     is_enabled: bool,
     /// The auth revision. As in etcd, every change increments it, except for enabling authentication.
     revision: u64,
-    users: BTreeMap<String, User>,
-    roles: BTreeMap<String, Role>,
+    users: NameMap<User>,
+    roles: NameMap<Role>,
     /// The permissions of each user, merged from all its roles.
-    permissions: BTreeMap<String, Permissions>,
+    permissions: NameMap<Arc<Permissions>>,
 }
 
 impl Default for UserDirectory {
@@ -35,15 +38,15 @@ impl Default for UserDirectory {
         Self {
             is_enabled: false,
             revision: 1,
-            users: BTreeMap::new(),
-            roles: BTreeMap::new(),
-            permissions: BTreeMap::new(),
+            users: NameMap::default(),
+            roles: NameMap::default(),
+            permissions: NameMap::default(),
         }
     }
 }
 
 /// Looks up a user or role by name, or returns the error `missing`.
-fn get<'a, T>(all: &'a BTreeMap<String, T>, name: &str, missing: AuthError) -> Result<&'a T, AuthError> {
+fn get<'a, T>(all: &'a NameMap<T>, name: &str, missing: AuthError) -> Result<&'a T, AuthError> {
     all.get(name).ok_or(missing)
 }
 
@@ -66,18 +69,26 @@ fn role_row(name: &str, role: Option<&Role>) -> TableWrite {
     row(ROLE, name, role.map(|role| role.encode_to_vec().into()))
 }
 
+fn is_granted(user: &User, role: &str) -> bool {
+    user.roles.iter().any(|granted| granted == role)
+}
+
+fn permissions_of(user: &User, roles: &NameMap<Role>) -> Arc<Permissions> {
+    let roles = user.roles.iter().filter_map(|name| roles.get(name));
+    Arc::new(Permissions::of(roles.flat_map(|role| &role.key_permission)))
+}
+
 impl UserDirectory {
     /// Creates the directory from the auth data in an etcd snapshot.
     pub fn new(is_enabled: bool, revision: u64, users: Vec<User>, roles: Vec<Role>) -> Self {
-        let name = |name: &Bytes| String::from_utf8_lossy(name).into_owned();
-        let mut directory = Self {
-            is_enabled,
-            revision: revision.max(1),
-            users: users.into_iter().map(|user| (name(&user.name), user)).collect(),
-            roles: roles.into_iter().map(|role| (name(&role.name), role)).collect(),
-            permissions: BTreeMap::new(),
-        };
-        directory.merge_permissions();
+        let mut directory = Self { is_enabled, revision: revision.max(1), ..Self::default() };
+        for user in users {
+            directory.users.insert(&String::from_utf8_lossy(&user.name.clone()), user);
+        }
+        for role in roles {
+            directory.roles.insert(&String::from_utf8_lossy(&role.name.clone()), role);
+        }
+        directory.merge_permissions(|_| true);
         directory
     }
 
@@ -103,12 +114,12 @@ impl UserDirectory {
                 Some(&STATUS) if value.len() == 9 => {
                     (directory.is_enabled, directory.revision) = (value.get_u8() == 1, value.get_u64());
                 }
-                Some(&USER) => drop(directory.users.insert(name, User::decode(value).map_err(decode_error)?)),
-                Some(&ROLE) => drop(directory.roles.insert(name, Role::decode(value).map_err(decode_error)?)),
+                Some(&USER) => directory.users.insert(&name, User::decode(value).map_err(decode_error)?),
+                Some(&ROLE) => directory.roles.insert(&name, Role::decode(value).map_err(decode_error)?),
                 _ => return Err(damaged("unknown kind of row".to_owned())),
             }
         }
-        directory.merge_permissions();
+        directory.merge_permissions(|_| true);
         Ok(directory)
     }
 
@@ -136,12 +147,34 @@ impl UserDirectory {
         row(STATUS, "", Some(value.freeze()))
     }
 
-    fn merge_permissions(&mut self) {
-        let merged = |user: &User| {
-            let roles = user.roles.iter().filter_map(|name| self.roles.get(name));
-            Permissions::of(roles.flat_map(|role| &role.key_permission))
-        };
-        self.permissions = self.users.iter().map(|(name, user)| (name.clone(), merged(user))).collect();
+    /// Recomputes the permissions of the affected users. Those with the same roles share the result.
+    fn merge_permissions(&mut self, is_affected: impl Fn(&User) -> bool) {
+        let mut by_roles = BTreeMap::new();
+        for (name, user) in self.users.iter().filter(|(_, user)| is_affected(user)) {
+            let merged = by_roles.entry(&user.roles).or_insert_with(|| permissions_of(user, &self.roles));
+            self.permissions.insert(name, Arc::clone(merged));
+        }
+    }
+
+    /// Adds, replaces or removes a user together with its permissions, and returns the changed row.
+    fn set_user(&mut self, name: &str, user: Option<User>) -> TableWrite {
+        let row = user_row(name, user.as_ref());
+        if let Some(user) = user {
+            self.permissions.insert(name, permissions_of(&user, &self.roles));
+            self.users.insert(name, user);
+        } else {
+            self.permissions.remove(name);
+            self.users.remove(name);
+        }
+        row
+    }
+
+    /// Adds or replaces a role, updates the permissions of its users, and returns the changed row.
+    fn set_role(&mut self, name: &str, role: Role) -> TableWrite {
+        let row = role_row(name, Some(&role));
+        self.roles.insert(name, role);
+        self.merge_permissions(|user| is_granted(user, name));
+        row
     }
 
     pub fn is_enabled(&self) -> bool {
@@ -162,7 +195,7 @@ impl UserDirectory {
 
     /// Returns all users, sorted by name.
     pub fn users(&self) -> impl Iterator<Item = &User> {
-        self.users.values()
+        self.users.iter().map(|(_, user)| user)
     }
 
     pub fn role(&self, name: &str) -> Option<&Role> {
@@ -171,7 +204,7 @@ impl UserDirectory {
 
     /// Returns all roles, sorted by name.
     pub fn roles(&self) -> impl Iterator<Item = &Role> {
-        self.roles.values()
+        self.roles.iter().map(|(_, role)| role)
     }
 
     /// Checks that the caller was authenticated as a user, even if at an outdated auth revision.
@@ -215,7 +248,7 @@ impl UserDirectory {
         if !self.is_enabled || self.has_role(&identity.user, ROOT) {
             return Ok(vec![KeySpan::default()]);
         }
-        Ok(self.permissions.get(&identity.user).map(Permissions::readable).unwrap_or_default().to_vec())
+        Ok(self.permissions.get(&identity.user).map(|merged| merged.readable().to_vec()).unwrap_or_default())
     }
 
     /// Checks that the caller has the root role.
@@ -234,7 +267,7 @@ impl UserDirectory {
     }
 
     pub fn has_role(&self, user: &str, role: &str) -> bool {
-        self.users.get(user).is_some_and(|user| user.roles.iter().any(|granted| granted == role))
+        self.users.get(user).is_some_and(|user| is_granted(user, role))
     }
 
     /// Applies a change if etcd's rules allow it, and returns the changed rows.
@@ -275,7 +308,7 @@ impl UserDirectory {
         granted: Option<&Permission>,
     ) -> Result<Vec<TableWrite>, AuthError> {
         let granted = granted.ok_or(AuthError::PermissionNotGiven)?;
-        let role = self.roles.get_mut(name).ok_or(AuthError::RoleNotFound)?;
+        let mut role = get(&self.roles, name, AuthError::RoleNotFound)?.clone();
         let first = role.key_permission.iter_mut().find(|permission| permission.key == granted.key);
         match first.filter(|first| first.range_end == granted.range_end) {
             Some(existing) => existing.perm_type = granted.perm_type,
@@ -284,14 +317,12 @@ impl UserDirectory {
                 role.key_permission.insert(index, copy_permission(granted));
             }
         }
-        let row = role_row(name, Some(role));
-        Ok(vec![row, self.finish_change()])
+        Ok(vec![self.set_role(name, role), self.finish_change()])
     }
 
-    /// Increments the auth revision, recomputes each user's permissions, and returns the updated status row.
+    /// Increments the auth revision, and returns the updated status row.
     fn finish_change(&mut self) -> TableWrite {
         self.revision += 1;
-        self.merge_permissions();
         self.status_row()
     }
 
@@ -354,12 +385,7 @@ impl UserDirectory {
             }
             _ => return Err(AuthError::InvalidManagement),
         };
-        let row = user_row(name, user.as_ref());
-        match user {
-            Some(user) => drop(self.users.insert(name.clone(), user)),
-            None => drop(self.users.remove(name)),
-        }
-        Ok(Some(row))
+        Ok(Some(self.set_user(name, user)))
     }
 
     fn change_role(&mut self, change: &Change) -> Result<TableWrite, AuthError> {
@@ -403,9 +429,7 @@ impl UserDirectory {
             }
             _ => return Err(AuthError::InvalidManagement),
         };
-        let row = role_row(name, Some(&role));
-        self.roles.insert(name.clone(), role);
-        Ok(row)
+        Ok(self.set_role(name, role))
     }
 
     /// Deletes a role and revokes it from all users.
@@ -413,14 +437,15 @@ impl UserDirectory {
         if self.is_enabled && name == ROOT {
             return Err(AuthError::InvalidManagement);
         }
-        self.roles.remove(name).ok_or(AuthError::RoleNotFound)?;
-        let mut rows = vec![role_row(name, None)];
-        for (user, record) in &mut self.users {
-            let before = record.roles.len();
-            record.roles.retain(|role| role != name);
-            if record.roles.len() != before {
-                rows.push(user_row(user, Some(record)));
-            }
+        get(&self.roles, name, AuthError::RoleNotFound)?;
+        self.roles.remove(name);
+        self.merge_permissions(|user| is_granted(user, name));
+        let (mut rows, before) = (vec![role_row(name, None)], self.users.clone());
+        for (user_name, user) in before.iter().filter(|(_, user)| is_granted(user, name)) {
+            let mut user = user.clone();
+            user.roles.retain(|role| role != name);
+            rows.push(user_row(user_name, Some(&user)));
+            self.users.insert(user_name, user);
         }
         Ok(rows)
     }

@@ -1,7 +1,9 @@
 //! Tests of the rules for changing users and roles, and of the permissions that commands need.
 
+use proptest::prelude::*;
+
 use super::*;
-use crate::base::ids::LeaseId;
+use crate::base::ids::{LeaseId, LogIndex};
 use crate::state::command::Rejection;
 use crate::storage::{MemoryStore, StoreBatch};
 use crate::wire::authpb::permission::Type;
@@ -259,4 +261,89 @@ fn a_permission_does_not_keep_its_log_entry_alive() {
     let grant = Change::GrantPermission(pb::AuthRoleGrantPermissionRequest { name: "role".to_owned(), perm });
     auth.apply(change(grant)).expect("allowed");
     assert!(entry.is_unique());
+}
+
+/// Two names with the same CRC32C.
+const COLLIDING_NAMES: [&str; 2] = ["vrsvxkqp", "edknxurb"];
+
+fn checksum_of(auth: &Auth) -> Option<u64> {
+    auth.record_checksum(LogIndex(1));
+    auth.checksum_after(LogIndex(1))
+}
+
+/// Members of earlier releases add up the distinct hashes of all users, and must get the same checksum.
+#[test]
+fn users_with_equal_hashes_count_once_in_the_checksum() {
+    let (auth, [first, second]) = (enabled(), COLLIDING_NAMES);
+    let checksum_after = |kind| {
+        auth.apply(change(kind)).expect("allowed");
+        checksum_of(&auth)
+    };
+    let delete = |name: &str| Change::UserDelete(pb::AuthUserDeleteRequest { name: name.to_owned() });
+    let (without, with) = (checksum_of(&auth), checksum_after(add_user(first)));
+    assert_ne!(without, with);
+    assert_eq!([add_user(second), delete(first), delete(second)].map(checksum_after), [with, with, without]);
+}
+
+#[test]
+fn a_change_copies_no_other_user_or_role() {
+    let auth = enabled();
+    let before = auth.now();
+    for kind in [add_user("other"), grant_role("other", "role"), add_role("other")] {
+        auth.apply(change(kind)).expect("allowed");
+    }
+    let after = auth.now();
+    assert!(before.user("other").is_none() && after.has_role("other", "role"));
+    assert!(std::ptr::eq(before.user("user").expect("a user"), after.user("user").expect("a user")));
+    assert!(std::ptr::eq(before.role("role").expect("a role"), after.role("role").expect("a role")));
+}
+
+fn any_change() -> impl Strategy<Value = Change> {
+    let users = prop::sample::select(vec![ROOT, "user", COLLIDING_NAMES[0], COLLIDING_NAMES[1]]);
+    let roles = prop::sample::select(vec![ROOT, "role", "other"]);
+    let ranges = prop::sample::select(vec![("a", ""), ("a", "c"), ("b", "c"), ("c", "\0")]);
+    (0..14, users, roles, ranges).prop_map(|(kind, user, role, (key, end))| match kind {
+        0 => add_user(user),
+        1 => add_role(role),
+        2 | 3 => grant_role(user, role),
+        4 => grant(role, key, end, Type::Read),
+        5 => grant(role, key, end, Type::Write),
+        6 => grant(role, key, end, Type::Readwrite),
+        7 => Change::UserDelete(pb::AuthUserDeleteRequest { name: user.into() }),
+        8 => Change::RoleDelete(pb::AuthRoleDeleteRequest { role: role.into() }),
+        9 => Change::RevokeRole(pb::AuthUserRevokeRoleRequest { name: user.into(), role: role.into() }),
+        10 => Change::RevokePermission(pb::AuthRoleRevokePermissionRequest {
+            role: role.into(),
+            key: key.into(),
+            range_end: end.into(),
+        }),
+        11 => Change::ChangePassword(pb::AuthUserChangePasswordRequest {
+            name: user.into(),
+            hashed_password: key.into(),
+            ..Default::default()
+        }),
+        12 => Change::Enable(pb::AuthEnableRequest {}),
+        _ => Change::Disable(pb::AuthDisableRequest {}),
+    })
+}
+
+proptest! {
+    #![proptest_config(crate::tests::seeds::properties(64))]
+
+    /// A change updates only the affected permissions and hashes, while a restart computes all of them.
+    #[test]
+    fn every_change_gives_the_state_of_a_restart(changes in prop::collection::vec((any_change(), any::<bool>()), 1..80)) {
+        let (auth, store) = (enabled(), MemoryStore::new());
+        for (kind, is_from_etcd) in changes {
+            let _may_be_refused = match kind {
+                Change::GrantPermission(request) if is_from_etcd => auth.grant_as_etcd(&request),
+                kind => auth.apply(change(kind)),
+            };
+            store.write(&StoreBatch { tables: auth.take_rows(), ..StoreBatch::default() }).expect("written");
+            let (restarted, follower) = (Auth::recover(&store).expect("read"), enabled());
+            follower.replace(&restarted);
+            prop_assert_eq!(restarted.now(), auth.now());
+            prop_assert_eq!([&restarted, &follower].map(checksum_of), [checksum_of(&auth); 2]);
+        }
+    }
 }
