@@ -2,10 +2,12 @@
 //! published to readers at once. Only `apply` writes, in raft log order.
 
 use std::cell::Cell;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
+use prost::encoding::{self, WireType, int64};
 
 use super::compaction_hashes::IncompleteHash;
 use super::history::Version;
@@ -243,23 +245,20 @@ impl TxnWrite<'_> {
         self.requested.deletes += 1;
         let source = self.keyspace.source();
         let rows = source.rows(range, self.revision(), usize::MAX);
-        let keys: Vec<_> = rows.into_iter().map(|(key, _)| Bytes::copy_from_slice(key)).collect();
-        for key in &keys {
-            self.delete(key.clone());
-        }
-        keys
+        let deletions: Vec<_> = rows.into_iter().map(|(key, _)| Deletion::new(key, self.main)).collect();
+        deletions.into_iter().map(|deletion| self.delete(deletion)).collect()
     }
 
-    /// Deletes an existing key.
-    fn delete(&mut self, key: Bytes) {
+    /// Deletes an existing key, and returns it.
+    fn delete(&mut self, deletion: Deletion) -> Bytes {
         let at = self.next_change();
-        let stored = KeyValue { key: key.clone(), ..KeyValue::default() };
-        let event_pair = KeyValue { key: key.clone(), mod_revision: at.main.0, ..KeyValue::default() };
+        let Deletion { event_pair, key } = deletion;
+        let (stored, key) = (event_pair.slice(..key.end), event_pair.slice(key));
         self.keyspace.view.tree.push(&key, |_| Version::tombstone(at));
-        let pair = stored.encode_to_vec().into();
-        self.keyspace.pending.push(StoredChange { at, tombstone: true, pair });
-        let pair = (&event_pair).into();
-        self.keyspace.changes.push(Change { at, kind: ChangeKind::Delete, key, pair, created: false });
+        self.keyspace.pending.push(StoredChange { at, tombstone: true, pair: stored });
+        let (kind, pair) = (ChangeKind::Delete, EncodedKeyValue::from_encoded(event_pair));
+        self.keyspace.changes.push(Change { at, kind, key: key.clone(), pair, created: false });
+        key
     }
 
     /// Allocates the next sub-revision for a change. The command's first change also advances the main revision.
@@ -268,6 +267,35 @@ impl TxnWrite<'_> {
         let at = FullRevision { main: self.main, sub: self.next_sub };
         self.next_sub = self.next_sub.checked_add(1).expect("a command changes fewer than 2^32 keys");
         at
+    }
+}
+
+/// The single copy of a deleted key. Watchers get a pair with the key and the mod revision, and the store gets a pair
+/// with only the key. The encoding of the second is a prefix of the first, so both share one buffer.
+struct Deletion {
+    event_pair: Bytes,
+    /// The position of the key in `event_pair`.
+    key: Range<usize>,
+}
+
+impl Deletion {
+    /// The protobuf field numbers in `KeyValue`.
+    const KEY: u32 = 1;
+    const MOD_REVISION: u32 = 3;
+
+    fn new(key: &[u8], revision: Revision) -> Self {
+        let prefix_bytes = encoding::key_len(Self::KEY) + encoding::encoded_len_varint(key.len() as u64);
+        let revision_bytes = int64::encoded_len(Self::MOD_REVISION, &revision.0);
+        let mut pair = Vec::with_capacity(prefix_bytes + key.len() + revision_bytes);
+        // Protobuf omits an empty field, and HashKV covers the exact bytes of the stored pair.
+        if !key.is_empty() {
+            encoding::encode_key(Self::KEY, WireType::LengthDelimited, &mut pair);
+            encoding::encode_varint(key.len() as u64, &mut pair);
+        }
+        let start = pair.len();
+        pair.extend_from_slice(key);
+        int64::encode(Self::MOD_REVISION, &revision.0, &mut pair);
+        Self { event_pair: pair.into(), key: start..start + key.len() }
     }
 }
 
@@ -280,4 +308,28 @@ impl Drop for TxnWrite<'_> {
 pub(super) fn meta(row: &'static [u8], revision: Revision) -> TableWrite {
     let value = Bytes::copy_from_slice(&revision.0.to_be_bytes());
     TableWrite { table: Table::Meta, key: Bytes::from_static(row), value: Some(value) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::MemoryStore;
+
+    #[test]
+    fn deletions_are_encoded_as_protobuf_from_one_copy_of_the_key() {
+        let mut keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
+        let keys = [0, 1, 127, 128, 20_000].map(|length| Bytes::from(vec![b'k'; length]));
+        keys.iter().for_each(|key| keyspace.write().put(key.clone(), "value".into(), LeaseId(0)));
+        keyspace.publish();
+        assert_eq!(keyspace.write().delete_range(&KeyRange::Span(Bytes::new(), None)), keys);
+        let Publication { revision, stored, changes, .. } = keyspace.publish();
+        assert_eq!((stored.len(), changes.len()), (keys.len(), keys.len()));
+        for ((key, stored), change) in keys.into_iter().zip(stored).zip(changes) {
+            assert_eq!(change.key, key);
+            let pair = KeyValue { key, ..KeyValue::default() };
+            assert_eq!(stored.pair, pair.encode_to_vec());
+            assert_eq!(change.pair, EncodedKeyValue::from(&KeyValue { mod_revision: revision.0, ..pair }));
+            assert!(change.key.is_empty() || stored.pair.as_ptr() == change.pair.as_bytes().as_ptr());
+        }
+    }
 }
