@@ -71,6 +71,27 @@ fn keys_in(records: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     })
 }
 
+/// Sorts `keys`, which lie in `records`, and returns them without copying. Integers compare several times faster than
+/// byte strings, so keys are ranked by the 16 bytes after their common prefix, and compared whole only after a tie.
+fn sorted_slices(records: &Bytes, keys: Vec<&[u8]>) -> Vec<Bytes> {
+    let mut common = keys.first().copied().unwrap_or_default();
+    for key in &keys {
+        if !key.starts_with(common) {
+            common = &common[..common.iter().zip(*key).take_while(|(left, right)| left == right).count()];
+        }
+    }
+    let rank = |key: &[u8]| {
+        let (rest, mut padded) = (&key[common.len()..], [0; size_of::<u128>()]);
+        let length = rest.len().min(padded.len());
+        padded[..length].copy_from_slice(&rest[..length]);
+        u128::from_be_bytes(padded)
+    };
+    let mut ranked: Vec<_> = keys.into_iter().map(|key| (rank(key), key)).collect();
+    ranked.sort_unstable_by_key(|(rank, _)| *rank);
+    ranked.chunk_by_mut(|left, right| left.0 == right.0).for_each(|tied| tied.sort_unstable());
+    ranked.into_iter().map(|(_, key)| records.slice_ref(key)).collect()
+}
+
 impl KeyList {
     /// Appends a key and returns the offset of its record.
     fn push(&mut self, key: &[u8]) -> usize {
@@ -135,10 +156,9 @@ impl LeasedKeys {
             let is_here = |location: &KeyLocation| (location.list, location.start) == (list, start);
             self.tables[hash.table].find(widened(hash.short), is_here).is_some()
         };
-        let attached = keys_in(records).filter(|record| *detached_bytes == 0 || is_attached(record));
-        let mut keys: Vec<_> = attached.map(|(_, key)| Bytes::copy_from_slice(key)).collect();
-        keys.sort_unstable();
-        keys
+        let records = Bytes::copy_from_slice(records);
+        let attached = keys_in(&records).filter(|record| *detached_bytes == 0 || is_attached(record));
+        sorted_slices(&records, attached.map(|(_, key)| key).collect())
     }
 
     /// Detaches all keys of a lease, and returns them sorted.
@@ -146,19 +166,18 @@ impl LeasedKeys {
         let Some(&list) = self.list_of_lease.get(&lease) else {
             return Vec::new();
         };
-        let (records, mut keys) = (self.release(list), Vec::new());
+        let (records, mut keys) = (Bytes::from(self.release(list)), Vec::new());
         for (start, key) in keys_in(&records) {
             let hash = self.hash(key);
             let is_here = |location: &KeyLocation| (location.list, location.start) == (list, start);
             if let Ok(found) = self.tables[hash.table].find_entry(widened(hash.short), is_here) {
                 found.remove();
                 self.shrink_table(hash.table);
-                keys.push(Bytes::copy_from_slice(key));
+                keys.push(key);
             }
         }
         self.count -= keys.len();
-        keys.sort_unstable();
-        keys
+        sorted_slices(&records, keys)
     }
 
     /// Shrinks a hash table that is nearly empty, so that memory is released after a burst of keys.
@@ -221,7 +240,7 @@ impl LeasedKeys {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use proptest::prelude::*;
 
@@ -255,6 +274,16 @@ mod tests {
                     prop_assert_eq!(leased.keys(LeaseId(lease)), keys);
                 }
             }
+        }
+
+        /// The keys share a prefix, are prefixes of each other, end in zero bytes, or differ only after many bytes.
+        #[test]
+        fn the_keys_of_a_lease_are_sorted(keys in prop::collection::vec("/?/(a{15})?[\\x00ab]{0,4}", 0..40)) {
+            let mut leased = LeasedKeys::default();
+            keys.iter().for_each(|key| leased.attach(key.as_bytes(), LeaseId(1)));
+            let sorted = Vec::from_iter(BTreeSet::from_iter(keys));
+            prop_assert_eq!(leased.keys(LeaseId(1)), &sorted[..]);
+            prop_assert_eq!(leased.remove(LeaseId(1)), sorted);
         }
     }
 
