@@ -183,16 +183,16 @@ impl Source<'_> {
             return 1;
         };
         let wanted = scan::max_visited(request);
-        if wanted > MAX_ESTIMATED_KEYS {
+        // The range also visits deleted keys that no compaction has removed yet.
+        let older = Some(request.revision).filter(|at| (1..self.view.revision.0).contains(at)).map(Revision);
+        let (bounds, direction) = ((&from[..], to.as_deref()), scan::direction(request));
+        let visited = self.view.tree.count_visited(bounds, direction, wanted, older, MAX_ESTIMATED_KEYS);
+        if visited >= MAX_ESTIMATED_KEYS && wanted > MAX_ESTIMATED_KEYS {
             let live = self.view.tree.count_live(&from, to.as_deref()).min(wanted as u64);
             if live > MAX_ESTIMATED_KEYS as u64 {
                 return live;
             }
         }
-        // The range also visits deleted keys that no compaction has removed yet.
-        let older = Some(request.revision).filter(|at| (1..self.view.revision.0).contains(at)).map(Revision);
-        let (bounds, direction) = ((&from[..], to.as_deref()), scan::direction(request));
-        let visited = self.view.tree.count_visited(bounds, direction, wanted, older, MAX_ESTIMATED_KEYS);
         let examined = older.map_or(0, |at| {
             let at_most = MAX_ESTIMATED_KEYS * EXAMINED_PER_PAIR;
             self.view.tree.count_examined(&from, to.as_deref(), at, at_most)
