@@ -209,3 +209,17 @@ fn keys_in_order_fill_the_leaves() {
     assert_eq!(tree.range(b"key00050000", None).count(), 50_000);
     assert_eq!(tree.descending(b"key00000010", Some(b"key00090010")).count(), 90_000);
 }
+
+/// Keys may be large, so a new version must not copy those of its leaf.
+#[test]
+fn a_clone_shares_the_keys_of_a_changed_leaf() {
+    let mut tree = Tree::default();
+    for key in [b"a", b"b"] {
+        tree.push(key, |_| Version::put(FullRevision::new(2, 0), 9, Revision(2), 1));
+    }
+    let clone = tree.clone();
+    tree.push(b"a", |_| Version::tombstone(FullRevision::new(3, 0)));
+    let [changed, original] = [&tree, &clone].map(|tree| tree.entry(b"b").unwrap().key());
+    assert!(std::ptr::eq(changed, original));
+    assert_eq!((tree.live(), clone.live()), (1, 2));
+}
