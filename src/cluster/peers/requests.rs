@@ -2,7 +2,7 @@
 //! leader can handle.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use http::HeaderMap;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -22,6 +22,9 @@ use crate::wire::peer::peer_client::PeerClient;
 
 /// How long a starting member waits for one peer to return the member list.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a member that is about to bootstrap keeps asking its unresponsive peers, for each peer that is empty too.
+const WAIT_PER_EMPTY_PEER: Duration = Duration::from_secs(3);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Timeout for a requested membership change. It is longer than the leader's own wait for the outcome.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// gRPC metadata key with which a member that is about to bootstrap marks its request for the member list.
@@ -57,11 +60,16 @@ pub enum AskError {
 /// # Errors
 /// `AskError::Members` if no URL returns the list.
 pub async fn ask_members(urls: &[String], tls: &Tls) -> Result<KnownCluster, AskError> {
-    ask_in_turn(urls, &MetadataMap::new(), tls).await
+    let known = ask_in_turn(urls, &MetadataMap::new(), tls).await;
+    known.map_err(|failed| AskError::Members(format_failures(&failed)))
 }
 
 /// Fetches the member list as `ask_members` does, for a member that is about to bootstrap. Peers that are about to
 /// bootstrap too respond at once, so members that start together do not wait for each other.
+///
+/// Only the responses of all peers prove that no member has data. If several members have lost their data, they could
+/// elect a leader and accept writes while the only member that would refuse them is still starting. So unresponsive
+/// peers are asked again for some time if another peer is empty.
 ///
 /// # Errors
 /// `AskError::Members` if no URL returns the list.
@@ -71,7 +79,20 @@ pub(crate) async fn ask_members_before_bootstrap(
 ) -> Result<KnownCluster, AskError> {
     let mut metadata = MetadataMap::new();
     metadata.insert(BEFORE_BOOTSTRAP, MetadataValue::from_static("true"));
-    ask_in_turn(urls, &metadata, tls).await
+    let mut deadline = None;
+    loop {
+        let failed = match ask_in_turn(urls, &metadata, tls).await {
+            Ok(known) => return Ok(known),
+            Err(failed) => failed,
+        };
+        let empty = failed.iter().filter(|why| why.ends_with(NO_MEMBER_LIST));
+        let wait: Duration = empty.clone().map(|_| WAIT_PER_EMPTY_PEER).sum();
+        let deadline = *deadline.get_or_insert(Instant::now() + wait);
+        if empty.count() == urls.len() || Instant::now() >= deadline {
+            return Err(AskError::Members(format_failures(&failed)));
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
 }
 
 /// Returns the immediate response of a member that is about to bootstrap, for the gRPC call with these headers. Only
@@ -81,11 +102,16 @@ pub(crate) fn response_before_bootstrap(headers: &HeaderMap) -> Option<Status> {
     headers.contains_key(BEFORE_BOOTSTRAP).then(|| Status::unavailable(NO_MEMBER_LIST))
 }
 
-async fn ask_in_turn(urls: &[String], metadata: &MetadataMap, tls: &Tls) -> Result<KnownCluster, AskError> {
-    let (mut failed, mut timeout) = (Vec::new(), MEMBERS_TIMEOUT);
+/// Returns the first member list, or the error of each URL.
+async fn ask_in_turn(
+    urls: &[String],
+    metadata: &MetadataMap,
+    tls: &Tls,
+) -> Result<KnownCluster, Vec<String>> {
+    let mut failed = Vec::new();
     for url in urls {
         let attempt = async {
-            let channel = connect(url, tls, timeout).await?;
+            let channel = connect(url, tls, MEMBERS_TIMEOUT).await?;
             let mut request = tonic::Request::new(pb::MembersRequest {});
             request.metadata_mut().clone_from(metadata);
             let status = match PeerClient::new(channel).members(request).await {
@@ -106,15 +132,8 @@ async fn ask_in_turn(urls: &[String], metadata: &MetadataMap, tls: &Tls) -> Resu
                 let (removed, started) = (ids(removed), ids(started));
                 return Ok(KnownCluster { id: ClusterId(cluster_id), members, removed, begun: started });
             }
-            // The next unresponsive peer gets the time that this one has not used. If several members have lost their
-            // data, that peer may be the only one that can refuse them, and may still be opening its store.
-            Err(why) if why.ends_with(NO_MEMBER_LIST) => {
-                timeout += MEMBERS_TIMEOUT;
-                failed.push(why);
-            }
-            Err(why) if why.ends_with(&TimeoutExpired(()).to_string()) => {
-                timeout = MEMBERS_TIMEOUT;
-                failed.push(why);
+            Err(why) if why.ends_with(NO_MEMBER_LIST) || why.ends_with(&TimeoutExpired(()).to_string()) => {
+                failed.push(why)
             }
             Err(why) => match etcd::fetch_members(url, tls).await {
                 Some(known) => return Ok(known),
@@ -122,7 +141,7 @@ async fn ask_in_turn(urls: &[String], metadata: &MetadataMap, tls: &Tls) -> Resu
             },
         }
     }
-    Err(AskError::Members(format_failures(&failed)))
+    Err(failed)
 }
 
 /// Requests a membership change for a caller that has no member ID yet. Tries the members in order until the leader

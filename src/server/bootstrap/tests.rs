@@ -223,8 +223,16 @@ async fn members_that_bootstrap_together_do_not_wait_for_each_other() {
 async fn an_empty_peer_shortens_neither_a_join_nor_the_wait_for_a_member_with_data() {
     beside_empty_member(async |empty| {
         let ((opening, with_data), tls) = (listen(), no_tls());
-        let mut urls = vec![empty.clone(); 30];
-        urls.push(with_data);
+        // A socket that is bound but does not listen refuses connections, like a member that has not started.
+        let late = tokio::net::TcpSocket::new_v4().expect("a socket");
+        late.bind(([127, 0, 0, 1], 0).into()).expect("a port is free");
+        let starts_late = format!("http://{}", late.local_addr().expect("a bound socket has an address"));
+        let ask = async |position, url: &String| {
+            let mut urls = vec![empty.clone(); 10];
+            urls.insert(position, url.clone());
+            let known = peers::ask_members_before_bootstrap(&urls, &tls).await;
+            assert!(known.expect("the member with data responds").begun.contains(&MemberId(LOCAL_ID)));
+        };
         let open_slowly = async {
             for _ in 0..2 {
                 let known = peers::ask_members(std::slice::from_ref(&empty), &tls).await;
@@ -232,9 +240,10 @@ async fn an_empty_peer_shortens_neither_a_join_nor_the_wait_for_a_member_with_da
                 assert!(error.ends_with("Timeout expired"), "{error}");
             }
             serve_on(opening, LEADER, &Arc::default());
+            let late = late.listen(16).and_then(TcpListener::into_std);
+            serve_on(late.expect("the socket is open"), LEADER, &Arc::default());
         };
-        let (known, ()) = tokio::join!(peers::ask_members_before_bootstrap(&urls, &tls), open_slowly);
-        assert!(known.expect("the member with data responds").begun.contains(&MemberId(LOCAL_ID)));
+        tokio::join!(ask(0, &with_data), ask(10, &with_data), ask(0, &starts_late), open_slowly);
     })
     .await;
 }
