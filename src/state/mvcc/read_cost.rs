@@ -8,7 +8,7 @@ use crate::wire::etcdserverpb::{Compare, RangeRequest, TxnRequest};
 
 /// The estimated memory per selected key, when it is held as a location, as an index row, or as a pair without a value.
 const LOCATION_BYTES: usize = 32;
-const ROW_BYTES: usize = 96;
+pub(super) const ROW_BYTES: usize = 96;
 const PAIR_BYTES: usize = 256;
 
 /// The estimated cost of one or more ranges, excluding the memory for the pairs in the response.
@@ -68,12 +68,7 @@ impl ReadCost {
             false if sorts_values || request.keys_only => PAIR_BYTES,
             false => ROW_BYTES,
         };
-        let held = (keys as usize).min(max_held_rows(request));
-        self.bytes += held * bytes_per_key;
-        if sorts_values {
-            // A sort by value lists all keys before it loads their values.
-            self.bytes += (keys as usize - held) * ROW_BYTES;
-        }
+        self.bytes += (keys as usize).min(max_held_rows(request)) * bytes_per_key;
     }
 
     /// Checks whether a range sorts by value. If so, the memory estimate is too low until `count_sorts` is called.
@@ -81,7 +76,7 @@ impl ReadCost {
         !self.sorts.is_empty()
     }
 
-    /// Adds the memory for the pairs of the largest sort by value. This examines every key of each such range.
+    /// Adds the memory for the keys and pairs of the largest sort by value. This examines every key of each such range.
     pub fn count_sorts(mut self) -> Self {
         let sorted = self.sorts.drain(..).map(|(snapshot, request)| snapshot.source().sorted_bytes(&request));
         self.bytes += sorted.max().unwrap_or(0);

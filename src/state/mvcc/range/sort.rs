@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::super::Error;
 use super::super::history::Version;
 use super::super::read::LOOKUP_BATCH;
+use super::super::read_cost::ROW_BYTES;
 use super::super::source::Source;
 use super::scan::wanted_rows;
 use super::{KeyRange, Row};
@@ -133,16 +134,19 @@ impl Source<'_> {
         Ok(first.into_sorted().into_iter().map(|(_, row)| row).collect())
     }
 
-    /// Returns the maximum size of the pairs that sorting this range by value holds at once, or 0 if the revision is
-    /// unavailable.
+    /// Returns the maximum size of the pairs that sorting this range by value holds at once, plus that of the keys that it
+    /// lists beyond its limit. Returns 0 if the revision is unavailable.
     pub fn sorted_bytes(&self, request: &RangeRequest) -> usize {
         let Ok(at) = self.resolve(request.revision) else { return 0 };
-        let (mut total, mut largest) = (0_usize, 0_usize);
+        let (mut rows, mut total, mut largest) = (0_usize, 0_usize, 0_usize);
         self.scan(&KeyRange::new(&request.key, &request.range_end), at, request, |_, version| {
+            rows += 1;
             total += version.location.length();
             largest = largest.max(version.location.length());
         });
-        total.min(largest.saturating_mul(max_held_rows(request))) + total.min(BATCH_BYTES + largest)
+        let held = max_held_rows(request);
+        let pairs = total.min(largest.saturating_mul(held)) + total.min(BATCH_BYTES + largest);
+        pairs + rows.saturating_sub(held) * ROW_BYTES
     }
 }
 

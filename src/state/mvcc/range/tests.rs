@@ -139,3 +139,21 @@ fn a_limit_bounds_the_cost_of_a_sorted_range() {
         assert!(cost(&first(0, SortTarget::Value, order)).bytes > usize::from(KEYS) * 1000);
     }
 }
+
+/// The estimate of a range counts few of the keys that have been deleted since its revision.
+#[test]
+fn a_sort_by_value_is_charged_for_all_keys_of_an_old_revision() {
+    const MANY: u32 = 50_000;
+    let mut keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
+    let mut write = keyspace.write();
+    for key in 0..MANY {
+        write.put(Bytes::copy_from_slice(&key.to_be_bytes()), Bytes::new(), LeaseId(0));
+    }
+    drop(write);
+    let revision = keyspace.revision().0;
+    keyspace.write().delete_range(&KeyRange::Span(Bytes::from_static(&[0]), None));
+    keyspace.publish();
+    let request = RangeRequest { revision, ..first(1, SortTarget::Value, SortOrder::Ascend) };
+    let cost = ReadCost::for_range(&keyspace.reader().snapshot(), &request).count_sorts();
+    assert!(cost.bytes >= MANY as usize * size_of::<Row>(), "{} bytes", cost.bytes);
+}
