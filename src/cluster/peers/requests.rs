@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use http::HeaderMap;
+use tokio::task::JoinSet;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
-use tonic::{Status, TimeoutExpired};
+use tonic::{Response, Status, TimeoutExpired};
 
 use super::join_policy::NOT_ADMITTED;
 use super::{MAX_MESSAGE_BYTES, Peers, endpoint, etcd, foreign, metadata};
@@ -201,6 +202,18 @@ impl Peers {
         Ok(PeerClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
     }
 
+    /// Runs a gRPC call on the peer thread, which owns the connection. From another thread, each step of the call would
+    /// wake one of the two threads. Dropping the future cancels the call.
+    async fn run_call<T: Send + 'static>(
+        &self,
+        call: impl Future<Output = Result<Response<T>, Status>> + Send + 'static,
+    ) -> Result<T, Status> {
+        let mut task = JoinSet::new();
+        task.spawn_on(async { call.await.map(Response::into_inner) }, &self.0.runtime);
+        let ended = task.join_next().await.expect("a task was spawned");
+        ended.map_err(|stopped| Status::unavailable(stopped.to_string()))?
+    }
+
     /// Forwards lease renewals to the leader. Returns each TTL in seconds, or 0 for a lease that does not exist.
     pub(crate) async fn renew_leases(&self, leader: MemberId, ids: &[LeaseId]) -> Result<Vec<i64>, Status> {
         if self.runs_etcd(leader) {
@@ -208,7 +221,8 @@ impl Peers {
         }
         let request =
             self.request(leader, pb::RenewLeasesRequest { ids: ids.iter().map(|id| id.0).collect() });
-        let ttls = self.client(leader)?.renew_leases(request).await?.into_inner().ttls;
+        let mut client = self.client(leader)?;
+        let ttls = self.run_call(async move { client.renew_leases(request).await }).await?.ttls;
         if ttls.len() != ids.len() {
             return Err(Status::internal("decklog: the leader did not respond for every lease"));
         }
@@ -229,8 +243,8 @@ impl Peers {
         if self.runs_etcd(leader) {
             return self.time_to_live_at_etcd(leader, request).await;
         }
-        let request = self.request(leader, request);
-        Ok(self.client(leader)?.lease_time_to_live(request).await?.into_inner())
+        let (mut client, request) = (self.client(leader)?, self.request(leader, request));
+        self.run_call(async move { client.lease_time_to_live(request).await }).await
     }
 
     /// Forwards a membership change to the leader. Returns the members after the change.
@@ -247,7 +261,7 @@ impl Peers {
         {
             return self.promote_at_etcd(leader, id).await;
         }
-        let request = self.request(leader, change.clone());
-        Ok(self.client(leader)?.change_members(request).await?.into_inner().members)
+        let (mut client, request) = (self.client(leader)?, self.request(leader, change.clone()));
+        Ok(self.run_call(async move { client.change_members(request).await }).await?.members)
     }
 }
