@@ -127,9 +127,12 @@ impl NotServing {
         security: Security,
         serves: ListenerServices,
     ) -> Result<(), BoxError> {
+        let socket = socket.attach()?;
+        // With Nagle's algorithm, a response that follows the HTTP/2 preface would wait 40 ms for a delayed ACK.
+        socket.set_nodelay()?;
         let stream = match &security.tls {
-            Some(tls) => tls.accept_probe(socket.attach()?, security.takes_plain).await?,
-            None => Stream::Plain(socket.attach()?),
+            Some(tls) => tls.accept_probe(socket, security.takes_plain).await?,
+            None => Stream::Plain(socket),
         };
         let checks_host = serves.http == HttpScope::All && matches!(stream, Stream::Plain(_));
         let (protocol, stream) = protocol_detection::detect(stream).await?;
