@@ -57,6 +57,10 @@ pub struct WatchOptions {
     pub progress: bool,
     /// Whether large responses are split into fragments.
     pub fragments: bool,
+    /// Set for a client that may need only the first events. If the watcher is behind, its first store read is limited
+    /// to this many changes, and the limit grows with each read. Once it has received events, a watcher that is still
+    /// behind gets `Canceled`, with the last revision that was read for it.
+    pub first_changes: Option<u16>,
 }
 
 /// Why a request to create a watcher was rejected.

@@ -147,6 +147,7 @@ fn to_create(request: pb::WatchCreateRequest) -> WatchCreate {
         previous: request.prev_kv,
         progress: request.progress_notify,
         fragments: request.fragment,
+        first_changes: None,
     };
     WatchCreate {
         key: request.key,

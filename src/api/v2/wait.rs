@@ -22,13 +22,19 @@ use crate::pipeline::watch::{
 };
 use crate::wire::{EncodedEvent, EventType, KeyValue};
 
+/// A wait for a single event first asks for about this many past changes, instead of catching up on all of them.
+const FIRST_CHANGES: u16 = 2;
+/// If none of those changes concerns the wait, it asks for this many times more.
+const CHANGES_GROWTH: u16 = 16;
+
 struct Waiter {
     api: Arc<V2Api>,
     path: NodePath,
     wait: NodeWait,
     user: V2User,
-    /// Never used, but dropping this sender would close the watch stream.
-    _requests: StreamRequests,
+    /// The request for the current watcher.
+    create: WatchCreate,
+    requests: StreamRequests,
     responses: StreamResponses,
     _permit: Permit,
     /// The received changes that concern this client and have not been reported yet. Always holds complete revisions.
@@ -59,18 +65,20 @@ impl V2Api {
             |node: &TreeNode| permissions.allows(node.dir) && !(node.dir && wait.is_recursive);
         let start_revision = self.start_revision(&path, since, is_watched_alone)?;
         let range_end = if wait.is_recursive { path.subtree(KEYS).1 } else { after(&path.dir_key()) };
-        let options = WatchOptions { previous: true, ..WatchOptions::default() };
+        let first_changes = (!wait.is_stream).then_some(FIRST_CHANGES);
+        let options = WatchOptions { previous: true, first_changes, ..WatchOptions::default() };
         let create = WatchCreate { key: path.file_key(), range_end, start_revision, id: 0, wants: options };
         let stopped = |_| ClientError::Stopped;
         let permit = user.account.take_now(Lane::Calls, STREAM_BYTES)?;
         let (requests, responses) = self.hub.open(&user.account).await.map_err(stopped)?;
-        requests.create(create).await.map_err(stopped)?;
+        requests.create(create.clone()).await.map_err(stopped)?;
         let waiter = Waiter {
             api: self,
             path,
             wait,
             user: user.clone(),
-            _requests: requests,
+            create,
+            requests,
             responses,
             _permit: permit,
             changes: VecDeque::new(),
@@ -176,6 +184,14 @@ impl Waiter {
                 events.iter().try_for_each(|event| self.add(event, permissions))
             }
             Some(HubResponse::Created { .. } | HubResponse::Progress { .. }) => Ok(()),
+            Some(HubResponse::Canceled { revision, .. }) => {
+                let WatchCreate { start_revision, wants, .. } = &mut self.create;
+                *start_revision = revision.0 + 1;
+                wants.first_changes =
+                    wants.first_changes.and_then(|changes| changes.checked_mul(CHANGES_GROWTH));
+                let created = self.requests.create(self.create.clone()).await;
+                created.map_err(|_stopped| ClientError::Stopped.into())
+            }
             Some(HubResponse::Compacted { .. }) => Err(ClientError::Compacted.into()),
             _ => Err(ClientError::Stopped.into()),
         }

@@ -57,6 +57,33 @@ async fn streams_skip_hidden_keys_and_end_with_clients() {
     assert_eq!(body(&call(port, "GET /keys/d?wait=true&waitIndex=2"))["errorCode"], 401);
 }
 
+/// The wanted change follows changes that a wait must skip, and precedes many that it does not need.
+#[tokio::test]
+async fn a_wait_for_a_past_change_does_not_catch_up_on_later_ones() {
+    const LATER: usize = 200;
+    let server = start().await;
+    let port = server.launch.client_port;
+    let put = |line: &str| body(&call(port, line))["node"]["modifiedIndex"].as_u64().expect("an index");
+    let since = put("PUT /keys/a value=old") + 1;
+    for _ in 0..20 {
+        put("PUT /keys/a-sibling value=1");
+        put("PUT /keys/other value=1");
+    }
+    let first = put("PUT /keys/a value=first");
+    let later: Vec<_> = (0..LATER).map(|_| put("PUT /keys/a value=later")).collect();
+    let wait = |index| body(&call(port, &format!("GET /keys/a?wait=true&waitIndex={index}")));
+    assert_eq!(wait(later[0])["prevNode"]["value"], "first");
+    assert!(server.metric("etcd_debugging_mvcc_events_total") < 10.0);
+    for index in since..=first {
+        let event = wait(index);
+        assert!(event["node"]["modifiedIndex"] == first && event["prevNode"]["value"] == "old", "{event}");
+    }
+    // A stream gets all of them.
+    let mut stream = send(port, &format!("GET /keys/a?wait=true&stream=true&waitIndex={since}"), "");
+    let text = read_through(&mut stream, &format!(r#""modifiedIndex":{},"#, later[LATER - 1]));
+    assert_eq!(text.matches("action").count(), 1 + LATER);
+}
+
 /// python-etcd's lock watches the holder's key from an old index, and repeats its request after error 401.
 #[tokio::test]
 async fn waits_for_unchanged_files_outlive_a_compaction() {

@@ -25,6 +25,8 @@ use crate::state::mvcc::{self, Change, KeyRange};
 const KEYS_PER_CHANGE: usize = 16;
 /// A slice may select only one change in the index for this many that it may scan, because each may need its own block.
 const CHANGES_PER_SELECTED: usize = 4;
+/// Each slice multiplies a watcher's `first_changes` by this factor.
+const SLICE_GROWTH: u16 = 4;
 
 /// The result of one store read for watchers that are behind.
 struct Slice {
@@ -68,29 +70,46 @@ impl Hub {
         let end = rest.first().map_or(Revision(through.0 + 1), |next| next.at.main);
         let mut unsent = self.send_round(round, grouping, stream);
         unsent.sort_unstable();
-        for (next, id) in group {
+        for &(next, id) in &group {
             // A watcher whose events could not be sent resumes at the first unsent event.
             let undelivered = unsent.binary_search(&id).is_ok().then(|| self.watcher_mut(id).first_unsent);
             self.advance(id, next, undelivered.unwrap_or(end));
         }
+        group.into_iter().for_each(|(_, id)| self.cancel_after_first_events(id));
         Ok(())
+    }
+
+    /// Cancels a watcher with `first_changes` that has received events and is still behind. Otherwise, raises its limit.
+    fn cancel_after_first_events(&mut self, slot: WatcherId) {
+        // The watcher is already removed if an earlier cancellation found its client disconnected.
+        let Some(Some(watcher)) = self.watchers.get_mut(slot.0) else { return };
+        let Some(changes) = watcher.options.first_changes else { return };
+        watcher.options.first_changes = Some(changes.saturating_mul(SLICE_GROWTH));
+        if watcher.got_events && !watcher.in_sync {
+            let (stream, id, revision) = (watcher.stream, watcher.id, Revision(watcher.next.0 - 1));
+            self.remove(stream, id);
+            self.push(stream, QueuedResponse::new(HubResponse::Canceled { id, revision }, None));
+        }
     }
 
     /// Reads the slice that starts at `from`, for the watchers of `stream` and for others that can share it. The store
     /// may be ahead of the hub, so the slice stops at the hub's revision: later changes arrive in batches.
     fn read_slice(&mut self, from: Revision, stream: StreamId) -> Result<Slice, mvcc::Error> {
-        let (limits, mut changes, mut bytes) = (self.options.limits, Vec::new(), 0);
+        let (mut limits, mut changes, mut bytes) = (self.options.limits, Vec::new(), 0);
+        let after = |revisions: usize| Revision(from.0.saturating_add_unsigned(revisions as u64));
+        // These watchers could share a scan, so if one of them needs the scan, the index saves nothing.
+        let nearby = self.ready_watchers(stream, from..=after(limits.changes_per_slice));
+        let watchers = nearby.iter().map(|(_, id)| self.watcher(*id));
+        let wanted =
+            watchers.clone().map(|watcher| watcher.options.first_changes.map_or(usize::MAX, usize::from));
+        limits.changes_per_slice = wanted.fold(1, usize::max).min(limits.changes_per_slice);
         let mut collect = |change: Change| {
             bytes += change.pair.as_bytes().len();
             changes.push(change);
             let enough = changes.len() >= limits.changes_per_slice || bytes >= limits.bytes_per_slice;
             if enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
-        let after = |revisions: usize| Revision(from.0.saturating_add_unsigned(revisions as u64));
         let snapshot = self.reader.snapshot();
-        // These watchers could share a scan, so if one of them needs the scan, the index saves nothing.
-        let nearby = self.ready_watchers(stream, from..=after(limits.changes_per_slice));
-        let watchers = nearby.iter().map(|(_, id)| self.watcher(*id));
         if watchers.clone().all(|watcher| watcher.scans_until <= from) {
             let keys = limits.changes_per_slice * KEYS_PER_CHANGE;
             let max_changes = limits.changes_per_slice.div_ceil(CHANGES_PER_SELECTED);

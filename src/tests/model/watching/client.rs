@@ -339,6 +339,7 @@ fn random_create(naive: &NaiveModel, ops: &mut OpGenerator) -> WatchCreate {
         previous: random.random(),
         progress: random.random_ratio(1, 3),
         fragments: random.random_ratio(1, 4),
+        first_changes: None,
     };
     WatchCreate { key, range_end, start_revision, id, wants: options }
 }
