@@ -154,6 +154,18 @@ impl Hub {
         !self.is_waiting_for_capacity() && self.last_batch_watchers <= FEW_WATCHERS
     }
 
+    /// Returns whether `request` visits only a few watchers, so that a thread that serves clients may handle it.
+    pub(super) fn is_quick(&self, request: &Request) -> bool {
+        match request.command {
+            // After a change of users or roles, a creation first checks the permissions of all watchers.
+            StreamCommand::CreateFor(..) => Arc::ptr_eq(&self.auth.now(), &self.checked_users),
+            StreamCommand::Close => {
+                self.streams.get(&request.stream).is_none_or(|stream| stream.watchers.len() <= FEW_WATCHERS)
+            }
+            _ => true,
+        }
+    }
+
     /// Returns whether the hub's thread has work, or a timer to restart, that cannot wait for the next message.
     pub(super) fn needs_tick(&self) -> bool {
         self.is_waiting_for_capacity() || self.is_closing() || self.restarts_progress

@@ -75,13 +75,17 @@ impl HubHandle {
         let Ok(inbox_permit) = self.request_permits.clone().acquire_owned().await else {
             return Err(HubStopped);
         };
-        let request = Request { stream, command, stream_permit, _inbox_permit: Some(inbox_permit) };
+        self.submit(Request { stream, command, stream_permit, _inbox_permit: Some(inbox_permit) })
+    }
+
+    fn submit(&self, request: Request) -> Result<(), HubStopped> {
         // Handling the request here is cheaper than waking the hub's thread. The inbox must be empty, so that the
         // request does not overtake an earlier one of its stream.
         if let Some(hub) = self.hub.upgrade()
             && let Some(mut hub) = hub.try_lock()
             && self.events.is_empty()
             && hub.is_idle()
+            && hub.is_quick(&request)
         {
             hub.request(request);
             hub.send();
@@ -156,8 +160,8 @@ impl Drop for StreamRequests {
             stream_permit: None,
             _inbox_permit: None,
         };
-        if let Err(error) = self.hub.events.try_send(HubEvent::Request(close)) {
-            tracing::debug!(refused = %error, "cannot tell the hub that a watch stream has closed");
+        if let Err(error) = self.hub.submit(close) {
+            tracing::debug!(%error, "cannot tell the hub that a watch stream has closed");
         }
     }
 }

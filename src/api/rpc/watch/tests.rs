@@ -101,6 +101,29 @@ async fn a_stream_ends_with_an_error_when_the_hub_stops() {
     assert!(matches!(&end, Some(Some(Err(status))) if status.code() == tonic::Code::Unavailable), "{end:?}");
 }
 
+/// A thread that serves clients must not visit many watchers, as it would to check their permissions or to close them.
+#[tokio::test]
+async fn only_quick_requests_are_handled_without_the_hubs_thread() {
+    let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
+    let (mut hub, _changes, handle) = connect(keyspace.reader(), OPTIONS);
+    let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+    let create = to_create(pb::WatchCreateRequest { key: "key".into(), ..Default::default() });
+    for (watchers, streams_left) in [(2, 0), (40, 1)] {
+        // The hub has not checked its watchers against these users yet.
+        hub = hub.with_auth(Auth::default());
+        let (requests, _responses) = handle.open(Account::internal()).await.expect("the hub runs");
+        requests.create_for(String::new(), create.clone()).await.expect("the hub runs");
+        assert_eq!(count(&handle.stats().watchers), 0);
+        hub.run_iteration(Instant::now()).expect("the store works");
+        for _ in 1..watchers {
+            requests.create_for(String::new(), create.clone()).await.expect("the hub runs");
+        }
+        assert_eq!(count(&handle.stats().watchers), watchers);
+        drop(requests);
+        assert_eq!(count(&handle.stats().streams), streams_left);
+    }
+}
+
 #[test]
 fn fragments_keep_all_events_in_order_below_the_limit() {
     let events: Vec<_> = (0u8..10).map(|i| EncodedEvent::from_encoded(vec![i; 12].into())).collect();
