@@ -46,8 +46,9 @@ const MAX_HEADER_BYTES: u32 = 256 << 10;
 /// The maximum size of an HTTP/1 request's first line and headers, and of hyper's buffers. A connection keeps its read
 /// buffer while it is idle, so this must be well below the memory that the connection limit allows for each.
 const MAX_HTTP1_HEAD_BYTES: usize = 32 << 10;
-/// How many encrypted bytes a client's connection may keep outside the memory budget. This is one TLS record.
-const MAX_TLS_BUFFER_BYTES: usize = 16 << 10;
+/// How many encrypted bytes a client's connection may keep outside the memory budget. This is one HTTP/2 frame of
+/// the default size, with its header of 9 bytes. With less, each frame of a large response would take two system calls.
+const MAX_TLS_BUFFER_BYTES: usize = (16 << 10) + 9;
 /// The maximum number of headers in an HTTP/1 request. Go has no such limit, but hyper allocates space for this many
 /// headers for each request.
 const MAX_HEADERS: usize = 1000;
