@@ -51,7 +51,6 @@ impl SplitCommandLine {
     /// Splits `args` according to the subcommands of `root`. The flags of `root` become global, so they apply to all
     /// subcommands.
     pub(crate) fn new(root: Command, args: Vec<OsString>) -> Self {
-        let root = adapt(root.mut_args(|flag| flag.global(true)));
         let (mut commands, mut rest, mut unknown) = (Vec::new(), Vec::new(), None);
         let (mut command, mut flags) = (&root, root.get_arguments().collect::<Vec<_>>());
         let mut args = args.into_iter();
@@ -79,7 +78,7 @@ impl SplitCommandLine {
             }
         }
         rest.extend(args);
-        Self { root, commands, rest, unknown }
+        Self { root: adapt_root(root, commands.first()), commands, rest, unknown }
     }
 
     /// Removes all global flags except `kept`, with their values. Returns whether any were removed.
@@ -107,10 +106,11 @@ impl SplitCommandLine {
     /// Prepares to parse a subcommand that uses no global flags. The global flags then ignore their environment
     /// variables, and no longer require other flags.
     pub(crate) fn ignoring_global_flags(self) -> Self {
-        Self {
-            root: self.root.mut_args(|flag| flag.env(None).requires(Resettable::<clap::Id>::Reset)),
-            ..self
-        }
+        let ignore = |flag: Arg| flag.env(None).requires(Resettable::<clap::Id>::Reset);
+        let root = self.root.mut_args(ignore).mut_subcommands(|command| {
+            command.mut_args(|flag| if flag.is_global_set() { ignore(flag) } else { flag })
+        });
+        Self { root, ..self }
     }
 
     /// Parses the command line. For `--help` or invalid arguments, prints the help or the error, and returns the exit
@@ -216,13 +216,31 @@ fn is_switch(flag: &Arg) -> bool {
         || flag.get_value_parser().type_id() == TypeId::of::<bool>()
 }
 
+/// Adapts `root` and its subcommand `selected`, or all subcommands if none is selected. Only these get the flags of
+/// `root`. If the flags were global in `root`, clap would copy them into every subcommand, which takes a quarter of a
+/// short command's instructions.
+fn adapt_root(root: Command, selected: Option<&String>) -> Command {
+    let root = adapt(root);
+    let globals: Vec<_> = root.get_arguments().map(|flag| flag.clone().global(true)).collect();
+    root.mut_subcommands(|command| {
+        if selected.is_some_and(|name| name != command.get_name()) {
+            return command;
+        }
+        adapt_tree(command).args(&globals)
+    })
+}
+
+fn adapt_tree(command: Command) -> Command {
+    adapt(command).mut_subcommands(adapt_tree)
+}
+
 fn adapt(command: Command) -> Command {
     let ignores_words = !command.has_subcommands() && command.get_positionals().next().is_none();
     let command = command.args_override_self(true).disable_help_subcommand(true);
     // All flags are passed after the last subcommand, so only that subcommand can check whether a flag's required
     // companion is present.
     let command = command.subcommand_negates_reqs(true);
-    let command = command.mut_args(adapt_flag).mut_subcommands(adapt);
+    let command = command.mut_args(adapt_flag);
     let words = Arg::new("ignored").action(ArgAction::Append).value_parser(OsStringValueParser::new());
     if ignores_words { command.arg(words.hide(true)) } else { command }
 }

@@ -2,9 +2,9 @@
 //! variable causes a warning.
 
 use clap::parser::ValueSource;
-use clap::{ArgMatches, CommandFactory};
+use clap::{ArgMatches, Args, Command};
 
-use super::Line;
+use super::Globals;
 use super::failure::{CtlResult, Exit, FAILED};
 use crate::tools::terminal;
 
@@ -18,13 +18,13 @@ const FLAGS_OVERRIDE: &str = "DECKLOG_FLAGS_OVERRIDE";
 
 /// Checks whether any of etcdctl's commands reads the variable `ETCDCTL_{name}`.
 pub(crate) fn is_variable(name: &str) -> bool {
-    let root = Line::command();
+    let root = global_flags();
     let flags = root.get_arguments().map(|flag| flag.get_id().as_str());
     flags.chain(COMMAND_VARIABLES.map(|(id, _)| id)).chain(["api"]).any(|id| id.to_ascii_uppercase() == name)
 }
 
 pub(super) fn check(matches: &ArgMatches) -> CtlResult {
-    let root = Line::command();
+    let root = global_flags();
     let flags_override = std::env::var_os(FLAGS_OVERRIDE).is_some_and(|value| value == "true");
     for (variable, _value) in std::env::vars_os() {
         let variable = variable.to_string_lossy();
@@ -48,4 +48,9 @@ pub(super) fn check(matches: &ArgMatches) -> CtlResult {
         }
     }
     Ok(())
+}
+
+/// Returns a command with only the global flags, which is much cheaper to build than one with all subcommands.
+fn global_flags() -> Command {
+    Globals::augment_args(Command::new("etcdctl"))
 }
