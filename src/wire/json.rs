@@ -157,18 +157,16 @@ impl ObjectWriter {
         match &field.kind {
             Kind::Bool => write_plain(number != 0, dialect, out),
             Kind::Uint32 => write_plain(number as u32, dialect, out),
-            Kind::Uint64 if dialect == Dialect::GoWithHexIds && ID_FIELDS.contains(&field.name.as_str()) => {
+            Kind::Uint64 if dialect == Dialect::GoWithHexIds && ID_FIELDS.contains(&field.name) => {
                 write_plain(format!("{number:x}"), dialect, out);
             }
             Kind::Uint64 => write_wide_integer(number, dialect, out),
             Kind::Int64 => write_wide_integer(number.cast_signed(), dialect, out),
             Kind::Double => write_double(f64::from_bits(number), dialect, out),
-            Kind::Enum(values) => {
-                match (dialect == Dialect::Protobuf).then(|| values.get_value(number as i32)).flatten() {
-                    Some(known) => write_plain(known.name(), dialect, out),
-                    None => write_plain(number as i32, dialect, out),
-                }
-            }
+            Kind::Enum(values) => match values.iter().find(|(known, _)| *known == number as i32) {
+                Some((_, name)) if dialect == Dialect::Protobuf => write_plain(name, dialect, out),
+                _ => write_plain(number as i32, dialect, out),
+            },
             Kind::String => write_plain(str::from_utf8(bytes)?, dialect, out),
             Kind::Bytes => write_bytes(bytes, out),
             Kind::Message(_) if self.depth == MAX_DEPTH => return Err(Error::TooDeep),
@@ -178,7 +176,7 @@ impl ObjectWriter {
                 nested.close(out);
             }
             Kind::MapEntry(kind) => self.write_map_entry(kind.get(), bytes, out)?,
-            Kind::Unsupported => return Err(Error::Unsupported(&field.name)),
+            Kind::Unsupported => return Err(Error::Unsupported(field.name)),
         }
         Ok(())
     }

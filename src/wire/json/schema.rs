@@ -1,10 +1,11 @@
-//! The message types of `proto/`, as a table for the JSON writer. The writer does not use prost-reflect's descriptors
-//! directly, because each lookup in them searches a tree and changes a reference count that all threads share.
+//! The message types of `proto/`, as a table for the JSON writer. `build.rs` generates the table, because decoding
+//! prost-reflect's descriptors takes milliseconds of a short command. Each lookup in them would also search a tree and
+//! change a reference count that all threads share.
 
 use std::sync::LazyLock;
 
 use prost::encoding::WireType;
-use prost_reflect::{DescriptorPool, EnumDescriptor, FieldDescriptor, Kind as Declared, MessageDescriptor};
+use prost_reflect::{DescriptorPool, MessageDescriptor};
 
 use crate::wire::DESCRIPTORS;
 
@@ -13,19 +14,11 @@ pub(crate) static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("descriptors come from the build"));
 
 /// All message types, sorted by full name.
-static TYPES: LazyLock<Vec<MessageType>> = LazyLock::new(|| {
-    let mut all: Vec<_> = POOL.all_messages().collect();
-    all.sort_by(|a, b| a.full_name().cmp(b.full_name()));
-    let message_type = |message: &MessageDescriptor| MessageType {
-        full_name: message.full_name().to_owned(),
-        fields: message.fields().map(|field| Field::new(&field, &all)).collect(),
-    };
-    all.iter().map(message_type).collect()
-});
+static TYPES: &[MessageType] = include!(concat!(env!("OUT_DIR"), "/message_types.rs"));
 
 pub(crate) struct MessageType {
-    full_name: String,
-    fields: Vec<Field>,
+    full_name: &'static str,
+    fields: &'static [Field],
 }
 
 /// The position of a message type in `TYPES`. Types cannot contain each other, because transactions nest.
@@ -34,9 +27,9 @@ pub(super) struct TypeIndex(usize);
 
 pub(super) struct Field {
     pub number: u32,
-    pub name: String,
+    pub name: &'static str,
     /// The JSON before the field's first value: its quoted name, a colon, and the start of a list or map.
-    pub opening: String,
+    pub opening: &'static str,
     pub shape: Shape,
     pub kind: Kind,
     pub wire_type: WireType,
@@ -62,7 +55,8 @@ pub(super) enum Kind {
     Uint64,
     Int64,
     Double,
-    Enum(EnumDescriptor),
+    /// An enum, with the number and name of each value.
+    Enum(&'static [(i32, &'static str)]),
     String,
     Bytes,
     Message(TypeIndex),
@@ -74,7 +68,7 @@ pub(super) enum Kind {
 
 impl MessageType {
     pub(crate) fn of(descriptor: &MessageDescriptor) -> &'static Self {
-        let found = TYPES.binary_search_by(|known| known.full_name.as_str().cmp(descriptor.full_name()));
+        let found = TYPES.binary_search_by(|known| known.full_name.cmp(descriptor.full_name()));
         &TYPES[found.expect("the descriptor comes from proto/")]
     }
 
@@ -94,55 +88,7 @@ impl MessageType {
 }
 
 impl TypeIndex {
-    fn of(message: &MessageDescriptor, sorted: &[MessageDescriptor]) -> Self {
-        Self(sorted.partition_point(|other| other.full_name() < message.full_name()))
-    }
-
     pub(super) fn get(self) -> &'static MessageType {
         &TYPES[self.0]
-    }
-}
-
-impl Field {
-    fn new(field: &FieldDescriptor, sorted: &[MessageDescriptor]) -> Self {
-        let (shape, start) = match field.containing_oneof() {
-            Some(_) => (Shape::Oneof, ""),
-            None if field.is_map() => (Shape::Map, "{"),
-            None if field.is_list() => (Shape::List, "["),
-            None if field.supports_presence() => (Shape::Optional, ""),
-            None => (Shape::Implicit, ""),
-        };
-        let kind = match field.kind() {
-            _ if field.is_packed() => Kind::Unsupported,
-            Declared::Bool => Kind::Bool,
-            Declared::Uint32 => Kind::Uint32,
-            Declared::Uint64 => Kind::Uint64,
-            Declared::Int64 => Kind::Int64,
-            Declared::Double => Kind::Double,
-            Declared::Enum(values) => Kind::Enum(values),
-            Declared::String => Kind::String,
-            Declared::Bytes => Kind::Bytes,
-            Declared::Message(message) if shape != Shape::Map => {
-                Kind::Message(TypeIndex::of(&message, sorted))
-            }
-            Declared::Message(entry) if entry.map_entry_key_field().kind() == Declared::Uint64 => {
-                Kind::MapEntry(TypeIndex::of(&entry, sorted))
-            }
-            _ => Kind::Unsupported,
-        };
-        let wire_type = match kind {
-            Kind::Bool | Kind::Uint32 | Kind::Uint64 | Kind::Int64 | Kind::Enum(_) => WireType::Varint,
-            Kind::Double => WireType::SixtyFourBit,
-            _ => WireType::LengthDelimited,
-        };
-        let name = field.name().to_owned();
-        Self {
-            number: field.number(),
-            opening: ["\"", &name, "\":", start].concat(),
-            name,
-            shape,
-            kind,
-            wire_type,
-        }
     }
 }
