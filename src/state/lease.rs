@@ -109,14 +109,16 @@ impl Leases {
     /// an unknown lease.
     pub fn recover(store: &dyn Store, keys: LeasedKeys) -> Result<Self, Error> {
         let mut inner = Inner { keys, ..Inner::default() };
-        for (key, value) in store.table(Table::Lease)? {
+        let rows = store.table(Table::Lease)?;
+        inner.leases.reserve(rows.len());
+        for (key, value) in rows {
             let (id, lease) = from_row(&key, &value).ok_or_else(|| Error::Damaged {
                 location: "the lease table".to_owned(),
                 detail: format!("the row {key:02x?} has {} bytes", value.len()),
             })?;
             inner.leases.insert(id, lease);
-            inner.deadlines.add(id);
         }
+        inner.deadlines.add_all(&inner.leases);
         if let Some(id) = inner.keys.leases().filter(|id| !inner.leases.contains_key(id)).min() {
             let detail = format!("lease {id} of key {:?} is missing", inner.keys.keys(id)[0]);
             return Err(Error::Damaged { location: "the lease table".to_owned(), detail });
@@ -252,10 +254,7 @@ impl Leases {
         }
         inner.deadlines_term = term;
         inner.pending_checkpoints.clear();
-        inner.deadlines.start(&inner.leases, now);
-        for (id, lease) in &inner.leases {
-            inner.deadlines.set(*id, now + lease.initial_ttl() + extension);
-        }
+        inner.deadlines.restart(&inner.leases, now + extension);
         true
     }
 

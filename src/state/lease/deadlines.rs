@@ -21,6 +21,19 @@ impl Deadlines {
         self.unstarted.insert(id, ());
     }
 
+    pub fn add_all(&mut self, leases: &HashMap<LeaseId, Lease>) {
+        self.unstarted.extend(leases.keys().map(|id| (*id, ())));
+    }
+
+    /// Replaces the deadlines of all leases, counting from `from`. Building the ordered set at once is several times
+    /// faster than inserting each lease, and all lease requests wait meanwhile.
+    pub fn restart(&mut self, leases: &HashMap<LeaseId, Lease>, from: Instant) {
+        // The old deadlines are freed first, so that both are never in memory together.
+        *self = Self::default();
+        self.by_deadline = leases.iter().map(|(id, lease)| (from + lease.initial_ttl(), *id)).collect();
+        self.by_lease = self.by_deadline.iter().map(|(deadline, id)| (*id, *deadline)).collect();
+    }
+
     /// Sets the deadline of every lease that was added since the last call, counting from `now`.
     #[inline]
     pub fn start(&mut self, leases: &HashMap<LeaseId, Lease>, now: Instant) {
