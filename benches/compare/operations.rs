@@ -78,12 +78,18 @@ fn sample(scene: &Scene, row: &Row, small: Value, large: Value) -> Value {
 /// Returns the CPU time of one repetition of the row, and the peak memory. These are the figures of the commands if the
 /// row runs any, and otherwise those of all members and the proxy.
 async fn measure_row(stage: &Stage, row: &Row, interface: Interface) -> Outcome<Value> {
+    let previous_pids = stage.pids().await;
     let mut session = Session::open(stage, interface).await?;
     for work in &row.before {
         session.run(work).await?;
     }
     session.take_command_usage();
-    let meter = Meter::start(&session.pids().await).await?;
+    let pids = session.pids().await;
+    // The previous row or the setup has left its processes quiet.
+    if !row.before.is_empty() || pids != previous_pids {
+        meter::wait_until_quiet(&pids).await?;
+    }
+    let meter = Meter::start(&pids)?;
     let times = session.run(&row.work).await?;
     let usage = match session.take_command_usage() {
         Some(usage) => usage,

@@ -25,8 +25,7 @@ pub struct Usage {
 pub struct Meter(Vec<(u32, Duration)>);
 
 impl Meter {
-    pub async fn start(pids: &[u32]) -> Outcome<Self> {
-        wait_until_quiet(pids).await?;
+    pub fn start(pids: &[u32]) -> Outcome<Self> {
         pids.iter().try_for_each(|pid| usage::reset_peak_memory(*pid))?;
         Ok(Self(pids.iter().map(|pid| Ok((*pid, cpu_time(*pid)?))).collect::<Outcome<_>>()?))
     }
@@ -50,7 +49,8 @@ pub fn cpu_time(pid: u32) -> Outcome<Duration> {
     Ok(ClockId::pid_cpu_clock_id(Pid::from_raw(pid.try_into()?))?.now()?.into())
 }
 
-async fn wait_until_quiet(pids: &[u32]) -> Outcome {
+/// Waits until the processes have finished their deferred work.
+pub async fn wait_until_quiet(pids: &[u32]) -> Outcome {
     let total = || pids.iter().map(|pid| cpu_time(*pid)).sum::<Outcome<Duration>>();
     for _ in 0..MAX_PERIODS {
         let before = total()?;

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use tokio::sync::Mutex;
 
 use super::connection::{Call, Connection};
-use super::meter::Usage;
+use super::meter::{self, Usage};
 use super::scene::{Interface, Scene, Work};
 use super::template::{self, Variables};
 use super::{Outcome, commands};
@@ -75,7 +75,13 @@ impl Stage {
             session.run(work).await?;
         }
         drop(session);
+        meter::wait_until_quiet(&stage.pids().await).await?;
         Ok(stage)
+    }
+
+    /// Returns the process IDs of the running members.
+    pub async fn pids(&self) -> Vec<u32> {
+        self.cluster.lock().await.pids()
     }
 
     async fn start_stopped_members(&self) -> Outcome {
@@ -145,7 +151,7 @@ impl<'a> Session<'a> {
 
     /// Returns the process IDs of the running members and the proxy.
     pub async fn pids(&self) -> Vec<u32> {
-        let members = self.stage.cluster.lock().await.pids();
+        let members = self.stage.pids().await;
         members.into_iter().chain(self.proxy.iter().map(|proxy| proxy.process.id())).collect()
     }
 
