@@ -1,16 +1,16 @@
 //! Summarizes a snapshot file as `etcdutl snapshot status` does, and verifies its SHA-256 digest.
 
+use std::collections::HashSet;
 use std::fs;
-use std::hash::{BuildHasher, RandomState};
 use std::io::Read;
 use std::path::Path;
 
 use aws_lc_rs::digest::{Context, SHA256};
-use hashbrown::HashTable;
+use prost::Message;
 
 use super::Error;
 use super::bbolt::File;
-use crate::wire::PairView;
+use crate::wire::KeyValue;
 
 const DIGEST_BYTES: u64 = 32;
 /// Every bbolt page size is a multiple of this, so the remainder of the file size shows whether a digest is appended.
@@ -30,32 +30,6 @@ pub struct SnapshotStatus {
     pub version: String,
 }
 
-/// A set for counting keys. It holds a 128-bit hash in place of each key, so a key needs no allocation, and growing the
-/// table reads no keys. The hash has a random seed, so no file can provoke a collision.
-#[derive(Default)]
-struct KeySet {
-    seed: RandomState,
-    hashes: HashTable<[u64; 2]>,
-}
-
-impl KeySet {
-    fn insert(&mut self, key: &[u8]) {
-        let hash = self.hash(key);
-        self.hashes.entry(hash[0], |known| *known == hash, |known| known[0]).or_insert(hash);
-    }
-
-    fn remove(&mut self, key: &[u8]) {
-        let hash = self.hash(key);
-        if let Ok(found) = self.hashes.find_entry(hash[0], |known| *known == hash) {
-            found.remove();
-        }
-    }
-
-    fn hash(&self, key: &[u8]) -> [u64; 2] {
-        [0_u8, 1].map(|half| self.seed.hash_one((half, key)))
-    }
-}
-
 impl SnapshotStatus {
     /// Reads a whole snapshot file, and computes its status.
     ///
@@ -64,7 +38,8 @@ impl SnapshotStatus {
     pub fn of(path: &Path) -> Result<Self, Error> {
         let file = File::open(path)?;
         let mut status = Self { hash: 0, revision: 0, keys: 0, bytes: file.bytes(), version: String::new() };
-        let mut live = KeySet::default();
+        // Copy the keys, because a slice would keep its whole page in memory.
+        let mut live: HashSet<Box<[u8]>> = HashSet::new();
         for (name, bucket) in file.buckets()? {
             status.hash = crc32c::crc32c_append(status.hash, &name);
             file.visit(&bucket, &mut |key, value| {
@@ -74,15 +49,19 @@ impl SnapshotStatus {
                         key.first_chunk().ok_or_else(|| file.damaged("a revision is too short"))?;
                     status.revision = i64::from_be_bytes(*revision);
                     let is_tombstone = key.len() > super::restore::REVISION_BYTES;
-                    let pair = PairView::decode(&value).map_err(|error| file.damaged(error.to_string()))?;
-                    if is_tombstone { live.remove(pair.key) } else { live.insert(pair.key) }
+                    let pair = KeyValue::decode(value).map_err(|error| file.damaged(error.to_string()))?;
+                    if is_tombstone {
+                        live.remove(pair.key.as_ref())
+                    } else {
+                        live.insert(pair.key.as_ref().into())
+                    };
                 } else if name == "meta" && key == "storageVersion" {
                     status.version = String::from_utf8_lossy(&value).into_owned();
                 }
                 Ok(())
             })?;
         }
-        status.keys = live.hashes.len();
+        status.keys = live.len();
         Ok(status)
     }
 }
