@@ -75,6 +75,10 @@ impl Stage {
             session.run(work).await?;
         }
         drop(session);
+        if scene.uses_tls() {
+            // The first handshake of a process also seeds its random number generator, which no row should pay for.
+            Session::open(&stage, Interface::Tls).await?.request("Status", json!({})).await?;
+        }
         meter::wait_until_quiet(&stage.pids().await).await?;
         Ok(stage)
     }
