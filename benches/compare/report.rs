@@ -334,7 +334,9 @@ pub fn redraw() -> Result<(), String> {
 /// # Errors
 /// A document lacks the marker comments for its table, or a file cannot be read or written.
 pub fn write_summary() -> Result<(), String> {
-    let reports = last_reports()?;
+    let mut reports = last_reports()?;
+    // The tables quote no row of this report, so they must not name its version of etcd.
+    reports.retain(|report| report.mode != Mode::Operations);
     write_into(("docs/performance.md", "ratios"), &summary::table(&reports)?)?;
     write_into(("README.md", "ratios"), &summary::headlines(&reports)?)
 }
