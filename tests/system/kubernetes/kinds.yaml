@@ -1,4 +1,4 @@
-# An object of each kind that an API server does not create by itself. decoding.rs creates them in the namespace default.
+# An object of each kind that an API server does not create by itself, or changes. decoding.rs creates them in the namespace default.
 apiVersion: v1
 kind: List
 items:
@@ -6,6 +6,8 @@ items:
 - {apiVersion: v1, kind: ConfigMap, metadata: {name: a}, data: {empty: ""}, binaryData: {bytes: AP8=, none: ""}}
 - {apiVersion: v1, kind: Secret, metadata: {name: a}, stringData: {password: hunter2, empty: ""}}
 - {apiVersion: v1, kind: LimitRange, metadata: {name: a}, spec: {limits: [{type: Container, max: {cpu: "64"}}]}}
+# The API server renews its own leases, so they may differ between two reads. Nothing renews this one.
+- {apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: idle}, spec: {holderIdentity: a, renewTime: "2027-01-01T00:00:00.000001Z"}}
 - {apiVersion: v1, kind: Node, metadata: {name: a}, spec: {podCIDR: 10.1.0.0/24, taints: [{key: a, effect: NoSchedule}]}}
 - apiVersion: v1
   kind: Event
