@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
@@ -15,29 +15,33 @@ use crate::usage;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Runs the space-separated `line` in `dir`. For etcd, `ctl` and `utl` are the programs beside `binary`. With `until`,
-/// the command is killed once it has printed a text that many times.
+/// Runs the space-separated `line` in `dir`. For etcd, `ctl` and `utl` are the programs beside `binary`. Any text
+/// after ` <<<` is the standard input. With `until`, the command is killed once it has printed a text that many times.
 pub async fn run(
     (kind, binary): (Kind, &str),
     line: &str,
     dir: &Path,
     until: Option<(usize, &str)>,
 ) -> Outcome<Usage> {
+    let (line, input) = line.split_once(" <<<").unwrap_or((line, ""));
     let mut words = line.split(' ');
     let mut command = match kind {
         Kind::Etcd => Command::new(format!("{binary}{}", words.next().unwrap_or_default())),
         _ => Command::new(binary),
     };
-    let (output, errors) = (dir.join("stdout"), dir.join("stderr"));
-    command.args(words).current_dir(dir).stdin(Stdio::null());
-    let mut process = Process(command.stdout(File::create(&output)?).stderr(File::create(&errors)?).spawn()?);
+    let (input_path, output_path) = (dir.join("input"), dir.join("output"));
+    fs::write(&input_path, input)?;
+    let output = File::create(&output_path)?;
+    let printed = || fs::read(&output_path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    command.args(words).current_dir(dir).stdin(File::open(input_path)?);
+    let mut process = Process(command.stdout(output.try_clone()?).stderr(output).spawn()?);
     let mut peak_mib = 0.0;
     // The process is not reaped yet, so that its CPU time stays readable. Its memory is readable only while it runs.
     let has_exited = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     while waitid(WaitId::Pid(Pid::from_child(&process.0)), has_exited)?.is_none() {
         peak_mib = usage::memory_mib(process.id()).map_or(peak_mib, |(_, peak)| peak);
         if let Some((count, text)) = until
-            && String::from_utf8_lossy(&fs::read(&output)?).matches(text).count() >= count
+            && printed()?.matches(text).count() >= count
         {
             return Ok(Usage { cpu: meter::cpu_time(process.id())?, peak_mib });
         }
@@ -46,6 +50,6 @@ pub async fn run(
     let cpu = meter::cpu_time(process.id())?;
     match process.0.wait()? {
         status if status.success() && until.is_none() => Ok(Usage { cpu, peak_mib }),
-        status => Err(format!("{line}: {status}: {}", fs::read_to_string(errors)?).into()),
+        status => Err(format!("{line}: {status}: {}", printed()?.lines().last().unwrap_or_default()).into()),
     }
 }

@@ -19,7 +19,7 @@ pub fn table(report: &Report) -> String {
     let has_baseline = rows.iter().any(|case| !case.baseline.is_empty());
     let (heading, rule) = if has_baseline { (" vs. baseline |", " --- |") } else { ("", "") };
     let mut text = format!(
-        "Rounds: {}. See [the method](README.md#all-operations).\n\n{}\n\n\
+        "Rounds: {}. The v2 rows use etcd 3.5. See [the method](README.md#all-operations).\n\n{}\n\n\
          | operation | large size | CPU vs. etcd, small | large | CPU, large | etcd's | growth | peak MiB | etcd's |{heading}\n\
          | --- | --- | --- | --- | --- | --- | --- | --- | --- |{rule}\n",
         report.rounds,

@@ -1,6 +1,6 @@
 # The rows of `compare --operations`. A scene is a fresh cluster, which runs once at `size` and once at ten times that.
 #
-#   members, flags   1 and none by default; `$dir` in a flag is the working directory of commands
+#   members, flags   1 and none by default; in a flag, `$dir` is the working directory of commands, and `$key` a private key
 #   v2               enables the v2 API, and compares with etcd 3.5
 #   only_decklog     etcd has no such operations
 #   setup            a list of work that creates the data
@@ -12,15 +12,18 @@
 #   before   a list of work that is not measured. A row must not depend on others, because `--only` may skip them
 #
 # Steps:
-#   RPC: REQUEST              a call, in protobuf's JSON mapping, but with `bytes` as text; `refused RPC` must fail
+#   RPC: REQUEST              a call, in protobuf's JSON mapping, but with `bytes` as text
+#   refused RPC: [TEXT, REQUEST]     a call that must fail with TEXT in its error
 #   open RPC: [REQUEST, ...]  opens a stream, for `send: REQUEST`, `responses: COUNT` and `events: COUNT`
 #   GET: PATH                 also PUT, POST and DELETE; a form may follow the path
+#   wait: PATH                a GET on a new connection, whose body is read by `answers`
 #   login: USER               with the password `secret`; `basic: USER:PASSWORD` is for v2
-#   run: COMMAND              `ctl` and `utl` are etcdctl and etcdutl
+#   run: COMMAND              `ctl` and `utl` are etcdctl and etcdutl; ` <<<TEXT` is the standard input
 #   follow: [COUNT, TEXT, COMMAND]   runs an endless command until it has printed TEXT that many times
 #   connect                   replaces the connection
+#   join                      adds a learner with MemberAdd, and starts it
 #   stop, start, evict        the member; `evict` removes its files from the page cache
-#   remove: DIR, pause: TIME
+#   directory: DIR, remove: DIR, pause: TIME
 #   etcd STEP, decklog STEP   for that server only
 #
 # Variables:
@@ -42,6 +45,7 @@
     - {name: get by one client, times: 1000, do: [Range: {key: k/$k}]}
     - {name: get of a missing key, times: 2000, clients: 16, do: [Range: {key: k/$k-}]}
     - {name: serializable get, via: [grpc, grpc-proxy], times: 2000, clients: 16, do: [Range: {key: k/$k, serializable: true}]}
+    - {name: serializable get of one key, via: [grpc-proxy], times: 2000, clients: 16, do: [Range: {key: k/0000000, serializable: true}]}
     - {name: get at an old revision, times: 2000, clients: 16, do: [Range: {key: k/$k, revision: $n/200}]}
     - {name: get on a new connection, via: [grpc, tls, json], times: 200, do: [connect, Range: {key: k/$k}]}
     - {name: list, via: [grpc, tls, json, grpc-proxy, gateway], linear: true, times: 2, do: [Range: &all {key: k/, range_end: k0}]}
@@ -62,16 +66,23 @@
     - {name: compare of a range, linear: true, times: 2, do: [Txn: {compare: [{<<: *all, target: MOD, result: GREATER, mod_revision: 0}]}]}
     - {name: Hash, linear: true, times: 3, do: [Hash]}
     - {name: HashKV, linear: true, times: 3, do: [HashKV]}
+    - {name: HashKV at an old revision, linear: true, times: 3, do: [HashKV: {revision: $n/200}]}
     - {name: Snapshot, via: [grpc, tls], linear: true, times: 2, do: [Snapshot]}
     - {name: Status, via: [grpc, json], times: 1000, do: [Status]}
     - {name: MemberList, via: [grpc, json], times: 1000, do: [MemberList: {linearizable: true}]}
     - {name: alarm list, times: 200, do: [Alarm]}
-    - {name: Downgrade validation, times: 200, do: [refused Downgrade: {version: '3.0'}]}
+    - name: alarm activation and deactivation
+      times: 100
+      do:
+        - Status
+        - Alarm: {action: ACTIVATE, alarm: NOSPACE, memberID: $/header/member_id}
+        - Alarm: {action: DEACTIVATE, alarm: NOSPACE, memberID: $/alarms/0/memberID}
+    - {name: Downgrade validation, times: 200, do: [refused Downgrade: [invalid downgrade target version, version: '3.0']]}
+    - {name: gRPC health check, times: 1000, do: [grpc.health.v1.Health.Check]}
     - {name: /health, times: 500, do: [GET: /health]}
     - {name: /readyz, times: 500, do: [GET: /readyz]}
     - {name: /version, times: 1000, do: [GET: /version]}
     - {name: /metrics, times: 30, do: [GET: /metrics]}
-    - {name: Defragment, linear: true, do: [Defragment]}
     - {name: start, linear: true, before: [do: [stop]], do: [start]}
     - {name: start with a cold page cache, linear: true, before: [do: [stop, evict]], do: [start]}
     - {name: get with a cold page cache, before: [do: [stop, start, evict]], times: 1000, do: [Range: {key: k/$k}]}
@@ -94,6 +105,9 @@
       clients: 16
       do: [Txn: &swap {compare: [{key: k/$k, target: MOD, result: GREATER, mod_revision: 0}], success: [request_put: *put], failure: [request_range: {key: k/$k}]}]
     - {name: failed compare of a value, times: 1500, clients: 16, do: [Txn: {<<: *swap, compare: [{key: k/$k, target: VALUE, value: other}]}]}
+    - {name: creation if absent, times: 1500, clients: 16, do: [Txn: {compare: [{key: c/$j, target: CREATE, create_revision: 0}], success: [request_put: {key: c/$j, value: $text(256)}]}]}
+    - {name: compare of a version and put, times: 1500, clients: 16, do: [Txn: {<<: *swap, compare: [{key: k/$k, target: VERSION, result: GREATER, version: 0}]}]}
+    - {name: compare of a lease and put, times: 1500, clients: 16, do: [Txn: {<<: *swap, compare: [{key: k/$k, target: LEASE, lease: 0}]}]}
     - {name: nested transaction, times: 1500, clients: 16, do: [Txn: {success: [request_txn: *swap]}]}
     - {name: transaction of 100 puts, times: 50, clients: 4, do: [Txn: {success: [each 100, request_put: *put]}]}
     - name: delete
@@ -111,21 +125,31 @@
     - {name: delete of a tenth with prev_kv, linear: true, before: [*tenth], do: [DeleteRange: {key: t/, range_end: t0, prev_kv: true}]}
     - name: physical compaction
       linear: true
-      before: [{times: $n/200, clients: 4, do: [Txn: {success: [each 100, request_put: *put]}]}]
-      do: [Status, Compact: {revision: $/header/revision, physical: true}]
-    - name: HashKV after a compaction
+      before: [&overwrite {times: $n/200, clients: 4, do: [Txn: {success: [each 100, request_put: *put]}]}]
+      do: &compact [Status, Compact: {revision: $/header/revision, physical: true}]
+    - {name: compaction after large transactions, linear: true, before: [*overwrite], do: &schedule [Status, Compact: {revision: $/header/revision}]}
+    - {name: compaction after single puts, linear: true, before: [{times: $n/10, clients: 64, do: [Put: *put]}], do: *schedule}
+    - {name: HashKV after a compaction, linear: true, before: [*overwrite, do: *compact, do: [Put: *put]], times: 3, do: [HashKV]}
+    - name: Defragment after a compaction
       linear: true
-      before: [{times: $n/200, clients: 4, do: [Txn: {success: [each 100, request_put: *put]}]}, do: [Status, Compact: {revision: $/header/revision, physical: true}, Put: *put]]
-      times: 3
-      do: [HashKV]
+      # With `physical`, etcd only waits for its compaction, but Decklog would also leave nothing to defragment.
+      before: [*overwrite, &fragment {do: [Status, etcd Compact: {revision: $/header/revision, physical: true}, decklog Compact: {revision: $/header/revision}]}]
+      do: [Defragment]
     - name: member add, update, refused promotion and removal
       times: 20
       do:
         - MemberAdd: {peerURLs: ['http://127.0.0.$i:$port'], isLearner: true}
-        - refused MemberPromote: {ID: $/member/ID}
+        - refused MemberPromote: [in sync with leader, ID: $/member/ID]
         - MemberRemove: {ID: $/member/ID}
         - MemberList
         - MemberUpdate: {ID: $/members/0/ID, peerURLs: $/members/0/peerURLs}
+
+- name: new member
+  size: 5000
+  unit: keys
+  setup: *keys
+  rows:
+    - {name: 'add, start, catch-up and promotion', linear: true, do: [join, MemberPromote: {ID: $/member/ID}]}
 
 - name: large values
   size: 100000
@@ -183,6 +207,11 @@
       do: &fanout [Put: {key: w, value: $text(256)}, events: $n]
     - {name: put that all watch with prev_kv, linear: true, before: [do: [open Watch: [each $n, create_request: {key: w, prev_kv: true}], responses: $n]], times: 20, do: *fanout}
     - {name: put that all filter out, linear: true, before: [do: [open Watch: [each $n, create_request: {key: w, filters: [NOPUT]}], responses: $n]], times: 100, do: [Put: {key: w}]}
+    - name: put and delete that all filter out
+      linear: true
+      before: [do: [open Watch: [each $n, create_request: {key: w, filters: [NOPUT, NODELETE]}], responses: $n]]
+      times: 100
+      do: [Put: {key: w}, DeleteRange: {key: w}]
     - name: put that one prefix watches
       before: [do: [open Watch: [each $n, create_request: {key: w/$j/, range_end: w/$j0}], responses: $n]]
       times: 200
@@ -235,7 +264,8 @@
   size: 10
   unit: users and ranges
   setup:
-    - {do: [RoleAdd: {name: wide}, Put: {key: k/0000000/a, value: v}]}
+    - {do: [RoleAdd: {name: wide}]}
+    - {times: $n, clients: 4, do: [Put: {key: k/$j/a, value: $text(256)}]}
     - {times: $n, do: [RoleGrantPermission: {name: wide, perm: {permType: READWRITE, key: k/$j/, range_end: k/$j0}}]}
     - {times: $n, clients: 4, do: [UserAdd: {name: u$i, options: {no_password: true}}, UserGrantRole: {user: u$i, role: wide}]}
     - do:
@@ -243,10 +273,14 @@
         - UserGrantRole: {user: root, role: root}
         - UserAdd: {name: app, password: secret}
         - UserGrantRole: {user: app, role: wide}
+        # This is the common name of the client certificate.
+        - UserAdd: {name: rcgen self signed cert, options: {no_password: true}}
+        - UserGrantRole: {user: rcgen self signed cert, role: wide}
         - AuthEnable
   rows:
     - {name: login, times: 3, do: [login: app]}
     - {name: get, via: [grpc, json], before: &app [do: [login: app]], times: 2000, clients: 16, do: [Range: {key: k/$k/a}]}
+    - {name: get with a client certificate, via: [tls], times: 2000, clients: 16, do: [Range: {key: k/$k/a}]}
     - {name: put, before: *app, times: 1500, clients: 16, do: [Put: {key: k/$k/a, value: $text(256)}]}
     - {name: AuthStatus, before: &root [do: [login: root]], times: 200, do: [AuthStatus]}
     - {name: UserGet, before: *root, times: 200, do: [UserGet: {name: app}]}
@@ -254,17 +288,26 @@
     - {name: RoleGet, linear: true, before: *root, times: 100, do: [RoleGet: {role: wide}]}
     - {name: RoleList, before: *root, times: 200, do: [RoleList]}
     - name: user creation, role grant, revocation and deletion
-      linear: true
       before: *root
-      times: 3
+      times: 10
       do: [UserAdd: {name: new, options: {no_password: true}}, UserGrantRole: {user: new, role: wide}, UserRevokeRole: {name: new, role: wide}, UserDelete: {name: new}]
     - name: role creation, permission grant, revocation and deletion
-      linear: true
       before: *root
-      times: 3
+      times: 10
       do: [RoleAdd: {name: new}, RoleGrantPermission: {name: new, perm: {key: a}}, RoleRevokePermission: {role: new, key: a}, RoleDelete: {role: new}]
     - {name: password change, before: *root, times: 2, do: [UserChangePassword: {name: app, password: secret}]}
     - {name: 'login, AuthDisable and AuthEnable', do: [login: root, AuthDisable, connect, AuthEnable]}
+
+- name: JWT
+  size: 1000
+  unit: keys
+  flags: ['--auth-token=jwt,priv-key=$key,sign-method=ES384']
+  setup:
+    - {times: $n/100, clients: 4, do: [Txn: {success: [each 100, request_put: *put]}]}
+    - {do: [UserAdd: {name: root, password: secret}, UserGrantRole: {user: root, role: root}, AuthEnable]}
+  rows:
+    - {name: login, times: 3, do: [login: root]}
+    - {name: get, before: *root, times: 2000, clients: 16, do: [Range: {key: k/$k}]}
 
 - name: three members
   size: 2000
@@ -286,6 +329,17 @@
     - {name: lease grant and revoke, via: [follower], times: 500, clients: 16, do: *grant}
     - {name: MoveLeader, times: 2, do: [MoveLeader: {targetID: $follower}, connect]}
 
+- name: peer TLS
+  size: 2000
+  unit: keys
+  members: 3
+  flags: [--peer-auto-tls]
+  setup: *keys
+  rows:
+    - {name: get, via: [follower], times: 2000, clients: 16, do: [Range: {key: k/$k}]}
+    - {name: put, times: 1000, clients: 16, do: [Put: *put]}
+    - {name: put of 100 KB, times: 50, do: [Put: {key: large, value: $text(100000)}]}
+
 - name: v2
   size: 500
   unit: keys
@@ -304,6 +358,7 @@
     - {name: in-order POST, times: 1000, clients: 16, do: [POST: /v2/keys/queue value=$text(256)]}
     - {name: set with a TTL, before: &ttl [{times: 500, clients: 16, do: [PUT: /v2/keys/ttl/$j value=v&ttl=600]}], times: 500, clients: 16, do: [PUT: /v2/keys/ttl/$j value=w&ttl=600]}
     - {name: refresh, before: *ttl, times: 500, clients: 16, do: [PUT: /v2/keys/ttl/$j refresh=true&ttl=600&prevExist=true]}
+    - {name: wait and set, times: 200, do: [wait: '/v2/keys/top/dir/$k?wait=true', PUT: /v2/keys/top/dir/$k value=$text(256), answers]}
     - {name: deletion of a directory, linear: true, before: [{times: $n, clients: 16, do: [PUT: /v2/keys/doomed/$j value=v]}], do: [DELETE: '/v2/keys/doomed?recursive=true']}
 
 - name: v2 history
@@ -337,6 +392,7 @@
     - {name: etcdctl get, times: 10, do: [run: 'ctl --endpoints=$url get k/$k']}
     - {name: etcdctl put, times: 10, do: [run: 'ctl --endpoints=$url put a b']}
     - {name: etcdctl del, times: 10, do: [run: 'ctl --endpoints=$url del a']}
+    - {name: etcdctl txn, times: 10, do: [run: "ctl --endpoints=$url txn <<<mod(\"k/$k\") > \"0\"\n\nput a b\n\nget a\n\n"]}
     - {name: etcdctl lock, times: 5, do: [run: 'ctl --endpoints=$url lock a true']}
     - {name: etcdctl lease grant, times: 10, do: [run: 'ctl --endpoints=$url lease grant 600']}
     - {name: etcdctl member list, times: 10, do: [run: 'ctl --endpoints=$url member list -w table']}
@@ -352,7 +408,7 @@
     - {name: etcdctl snapshot save, linear: true, do: &save [run: 'ctl --endpoints=$url snapshot save snapshot']}
     - {name: etcdutl snapshot status, linear: true, before: [do: *save], do: [run: utl snapshot status snapshot]}
     - {name: etcdutl snapshot restore, linear: true, before: [do: *save], do: [run: utl snapshot restore snapshot --data-dir=restored, remove: restored]}
-    - {name: etcdutl defrag, linear: true, before: [do: [stop]], do: [run: utl defrag --data-dir=$data]}
+    - {name: etcdutl defrag after a compaction, linear: true, before: [*overwrite, *fragment, do: [decklog pause: 5s, stop]], do: [run: utl defrag --data-dir=$data]}
 
 - name: own commands
   size: 10000
@@ -360,20 +416,41 @@
   only_decklog: true
   flags: [--backup-to=$dir/backup]
   setup:
-    - {times: $n/100, clients: 4, do: [Txn: {success: [each 100, request_put: {key: /registry/example.com/things/a/$j, value: '{"apiVersion":"example.com/v1","kind":"Thing","metadata":{"name":"$j","namespace":"a"},"spec":{"text":"$text(200)"}}'}]}]}
+    - &things {times: $n/100, clients: 4, do: [Txn: {success: [each 100, request_put: {key: /registry/example.com/things/a/$j, value: '{"apiVersion":"example.com/v1","kind":"Thing","metadata":{"name":"$j","namespace":"a"},"spec":{"text":"$text(200)"}}'}]}]}
     - {do: [pause: 3s]}
   rows:
     - {name: du, linear: true, times: 3, do: [run: du --endpoints=$url]}
     - {name: health, times: 5, do: [run: health --endpoints=$url]}
+    - {name: top, times: 5, do: [run: top --endpoints=$url]}
     - {name: etcdctl get --prefix -w yaml, linear: true, do: [run: 'ctl --endpoints=$url get /registry/ --prefix -w yaml']}
     - {name: backup list, linear: true, do: [run: backup list ./backup]}
     - {name: backup verify, linear: true, do: [run: backup verify ./backup]}
     - {name: backup changes, linear: true, do: [run: backup changes ./backup]}
     - {name: backup changes --summary, linear: true, do: [run: backup changes ./backup --summary]}
     - {name: backup changes --diff, linear: true, do: [run: backup changes ./backup --diff]}
+    - name: backup follow until its first restore point
+      linear: true
+      before: [do: [directory: followed]]
+      do: [follow: [1, wrote a full backup, backup follow --endpoints=$url --to=./followed]]
     - {name: restore, linear: true, do: [run: restore --from=./backup --data-dir=restored, remove: restored]}
     - {name: restore --to-snapshot, linear: true, do: [run: restore --from=./backup --to-snapshot=restored.db]}
     - {name: restore --to-manifests, linear: true, do: [run: restore --from=./backup --prefix=/registry/example.com/ --to-manifests=restored.yaml]}
     - {name: open, linear: true, before: [do: *save], do: [run: open snapshot -- true]}
     - {name: inspect, linear: true, before: [do: [stop]], do: [run: inspect $data]}
     - {name: rescue, linear: true, before: [do: [stop]], do: [run: rescue $data rescued.db]}
+    - {name: export and import, linear: true, before: [do: [stop]], do: [run: export $data, run: import $data]}
+
+- name: own commands on three members
+  size: 2000
+  unit: keys
+  members: 3
+  only_decklog: true
+  setup: [*things]
+  rows:
+    - {name: doctor, times: 3, do: [run: doctor --endpoints=$url --interval=100ms]}
+    - {name: move status, times: 5, do: [run: move status --endpoints=$url]}
+    - {name: resize to the current size, times: 5, do: [run: resize 3 --endpoints=$url]}
+    - name: restore --into
+      linear: true
+      before: [do: *save, do: [DeleteRange: {key: /registry/, range_end: /registry0}]]
+      do: [run: restore --from=snapshot --prefix=/registry/example.com/ --into=$url]

@@ -23,7 +23,7 @@ use super::{Outcome, commands};
 use crate::certificates::Certificates;
 use crate::ports::free_port;
 use crate::proxy::Proxy;
-use crate::servers::{Cluster, Kind};
+use crate::servers::{Cluster, Kind, Machine};
 use crate::store::QUOTA;
 use crate::{client, usage};
 
@@ -52,6 +52,8 @@ pub struct Session<'a> {
     connection: Connection,
     named: Vec<(&'static str, String)>,
     call: Option<Call>,
+    /// HTTP responses whose bodies are still to come.
+    waits: Vec<http::Response<hyper::body::Incoming>>,
     response: Option<(MethodDescriptor, Bytes)>,
     command_usage: Option<Usage>,
 }
@@ -59,8 +61,10 @@ pub struct Session<'a> {
 impl Stage {
     pub async fn start(scene: &Scene, (kind, binary): (Kind, &str), size: u64) -> Outcome<Self> {
         let (certificates, dir) = (Certificates::create()?, tempfile::tempdir()?);
-        let mut flags: Vec<_> =
-            scene.flags.iter().map(|flag| flag.replace("$dir", &dir.path().to_string_lossy())).collect();
+        let expand = |flag: &String| {
+            flag.replace("$dir", &dir.path().to_string_lossy()).replace("$key", &certificates.file("tls.key"))
+        };
+        let mut flags: Vec<_> = scene.flags.iter().map(expand).collect();
         flags.extend(certificates.server_flags().into_iter().filter(|_| scene.uses_tls()));
         flags.extend(scene.v2.then(|| "--enable-v2".to_owned()));
         let flags: Vec<_> = flags.iter().map(String::as_str).chain([QUOTA, BATCH_INTERVAL]).collect();
@@ -70,15 +74,15 @@ impl Stage {
         let tls = TlsArguments { cacert, cert, key, insecure_skip_tls_verify: false }.load()?;
         let stage =
             Self { kind, binary: binary.to_owned(), size, cluster, tls, dir, _certificates: certificates };
+        if scene.uses_tls() {
+            // The first handshake of a process also seeds its random number generator, which no row should pay for.
+            Session::open(&stage, Interface::Tls).await?.request("Status", json!({})).await?;
+        }
         let mut session = Session::open(&stage, Interface::Grpc).await?;
         for work in &scene.setup {
             session.run(work).await?;
         }
         drop(session);
-        if scene.uses_tls() {
-            // The first handshake of a process also seeds its random number generator, which no row should pay for.
-            Session::open(&stage, Interface::Tls).await?.request("Status", json!({})).await?;
-        }
         meter::wait_until_quiet(&stage.pids().await).await?;
         Ok(stage)
     }
@@ -148,6 +152,7 @@ impl<'a> Session<'a> {
             connection,
             named,
             call: None,
+            waits: Vec::new(),
             response: None,
             command_usage: None,
         })
@@ -186,7 +191,16 @@ impl<'a> Session<'a> {
 
     fn another_client(&self) -> Self {
         let (connection, named) = (self.connection.clone(), self.named.clone());
-        Self { proxy: None, connection, named, call: None, response: None, command_usage: None, ..*self }
+        Self {
+            proxy: None,
+            connection,
+            named,
+            call: None,
+            waits: Vec::new(),
+            response: None,
+            command_usage: None,
+            ..*self
+        }
     }
 
     async fn step(&mut self, step: &Value, repetition: u64) -> Outcome {
@@ -223,10 +237,7 @@ impl<'a> Session<'a> {
             "responses" | "events" => {
                 self.receive(verb == "events", argument.as_u64().ok_or("no count")?).await?
             }
-            "refused" if self.request(object, argument.clone()).await.is_ok() => {
-                return Err("it succeeded".into());
-            }
-            "refused" => {}
+            "refused" => self.expect_refusal(object, serde_json::from_value(argument)?).await?,
             "login" => {
                 self.request("Authenticate", json!({"name": text, "password": "secret"})).await?;
                 self.connection.authorization = self.response()?["token"].as_str().map(str::to_owned);
@@ -238,6 +249,9 @@ impl<'a> Session<'a> {
                 let (path, body) = text.split_once(' ').unwrap_or((text, ""));
                 self.connection.http(verb, path, body.to_owned().into()).await?.collect().await?;
             }
+            "wait" => self.waits.push(self.connection.clone().http("GET", text, Bytes::new()).await?),
+            "answers" => _ = try_join_all(self.waits.drain(..).map(BodyExt::collect)).await?,
+            "join" => self.join().await?,
             "connect" => {
                 (self.connection, self.named) =
                     self.stage.connect(self.interface, self.proxy.as_ref()).await?
@@ -247,6 +261,7 @@ impl<'a> Session<'a> {
                 let (count, text, line): (usize, String, String) = serde_json::from_value(argument)?;
                 self.command(&line, Some((count, &text))).await?;
             }
+            "directory" => std::fs::create_dir(self.stage.dir.path().join(text))?,
             "remove" => std::fs::remove_dir_all(self.stage.dir.path().join(text))?,
             "pause" => tokio::time::sleep(humantime::parse_duration(text)?).await,
             "stop" => self.stage.cluster.lock().await.members[0].terminate().await?,
@@ -262,6 +277,22 @@ impl<'a> Session<'a> {
         let response = self.connection.call(&method, request).await?;
         self.response = Some((method, response));
         Ok(())
+    }
+
+    async fn expect_refusal(&mut self, name: &str, (expected, request): (String, Value)) -> Outcome {
+        match self.request(name, request).await {
+            Ok(()) => Err("it succeeded".into()),
+            Err(error) if error.to_string().contains(&expected) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Adds a learner, starts it, and waits until it is healthy.
+    async fn join(&mut self) -> Outcome {
+        let member = self.stage.cluster.lock().await.new_member(Machine::Shared)?;
+        self.request("MemberAdd", json!({"peerURLs": [member.peer_url()], "isLearner": true})).await?;
+        self.stage.cluster.lock().await.members.push(member);
+        self.stage.start_stopped_members().await
     }
 
     fn response(&self) -> Outcome<Value> {

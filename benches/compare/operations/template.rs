@@ -106,10 +106,12 @@ impl Variables<'_> {
     }
 }
 
-/// Finds an RPC of etcd by its name without the service.
+/// Finds an RPC by its full name, or one of etcd by its name without the service.
 pub fn method(name: &str) -> Outcome<MethodDescriptor> {
-    let services = POOL.services().filter(|service| service.package_name().ends_with("pb"));
-    let found = services.filter_map(|service| service.methods().find(|method| method.name() == name)).next();
+    let found = POOL.services().find_map(|service| {
+        let is_of_etcd = service.package_name().ends_with("pb");
+        service.methods().find(|method| method.full_name() == name || is_of_etcd && method.name() == name)
+    });
     Ok(found.ok_or(format!("there is no step or RPC {name}"))?)
 }
 
