@@ -23,7 +23,8 @@
 #   connect                   replaces the connection
 #   join                      adds a learner with MemberAdd, and starts it
 #   stop, start, evict        the member; `evict` removes its files from the page cache
-#   directory: DIR, remove: DIR, pause: TIME
+#   directory: DIR            creates it in the working directory; `remove: DIR` deletes it
+#   pause: TIME
 #   etcd STEP, decklog STEP   for that server only
 #
 # Variables:
@@ -132,7 +133,8 @@
     - {name: HashKV after a compaction, linear: true, before: [*overwrite, do: *compact, do: [Put: *put]], times: 3, do: [HashKV]}
     - name: Defragment after a compaction
       linear: true
-      # With `physical`, etcd only waits for its compaction, but Decklog would also leave nothing to defragment.
+      # Both servers need dead data to defragment. `physical` makes etcd wait until its compaction has finished.
+      # Decklog's compaction omits it, because it would also remove that data.
       before: [*overwrite, &fragment {do: [Status, etcd Compact: {revision: $/header/revision, physical: true}, decklog Compact: {revision: $/header/revision}]}]
       do: [Defragment]
     - name: member add, update, refused promotion and removal

@@ -145,17 +145,26 @@ impl<'a> Session<'a> {
             _ => None,
         };
         let (connection, named) = stage.connect(interface, proxy.as_ref()).await?;
-        Ok(Self {
+        Ok(Self { proxy, ..Self::new(stage, interface, connection, named) })
+    }
+
+    fn new(
+        stage: &'a Stage,
+        interface: Interface,
+        connection: Connection,
+        named: Vec<(&'static str, String)>,
+    ) -> Self {
+        Self {
             stage,
             interface,
-            proxy,
+            proxy: None,
             connection,
             named,
             call: None,
             waits: Vec::new(),
             response: None,
             command_usage: None,
-        })
+        }
     }
 
     /// Returns the process IDs of the running members and the proxy.
@@ -190,17 +199,7 @@ impl<'a> Session<'a> {
     }
 
     fn another_client(&self) -> Self {
-        let (connection, named) = (self.connection.clone(), self.named.clone());
-        Self {
-            proxy: None,
-            connection,
-            named,
-            call: None,
-            waits: Vec::new(),
-            response: None,
-            command_usage: None,
-            ..*self
-        }
+        Self::new(self.stage, self.interface, self.connection.clone(), self.named.clone())
     }
 
     async fn step(&mut self, step: &Value, repetition: u64) -> Outcome {

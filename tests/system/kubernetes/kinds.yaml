@@ -1,4 +1,4 @@
-# An object of each kind that an API server does not create by itself, or changes. decoding.rs creates them in the namespace default.
+# An object of each kind that an API server does not create by itself, and a Lease. decoding.rs creates them in the namespace default.
 apiVersion: v1
 kind: List
 items:
