@@ -57,7 +57,7 @@ for target in "${targets[@]}"; do
   limits=(-max_total_time="${DECKLOG_FUZZ_SECONDS:-300}" -timeout=30 -rss_limit_mb=1024)
   if DECKLOG_FUZZ_TARGET=$target DECKLOG_FUZZ_CORPUS=$work/corpus/$target "$DECKLOG_PEERS/bin/cargo-fuzz" run \
     "${options[@]}" "$work/corpus/$target" -- "${limits[@]}" -artifact_prefix="$work/$target-" >"$work/$target.log" 2>&1; then
-    echo "$target: $(grep -w DONE "$work/$target.log")"
+    echo "$target: $(grep --text -w DONE "$work/$target.log")"
   else
     echo "$target FAILED: see $work/$target.log"
     failed=1
