@@ -4,6 +4,7 @@ use std::error::Error;
 use std::sync::Arc;
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tempfile::TempDir;
@@ -43,12 +44,11 @@ impl Certificates {
     }
 
     /// Returns a TLS connector that presents the client certificate and negotiates HTTP/2.
-    pub fn connector(&self) -> Result<TlsConnector, Box<dyn Error>> {
+    pub fn connector(&self, provider: CryptoProvider) -> Result<TlsConnector, Box<dyn Error>> {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.file("ca.crt"))?)?;
         let chain = vec![CertificateDer::from_pem_file(self.file("tls.crt"))?];
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let mut config = rustls::ClientConfig::builder_with_provider(provider)
+        let mut config = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(self.file("tls.key"))?)?;

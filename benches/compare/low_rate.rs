@@ -10,6 +10,7 @@ use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, TryStreamExt};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use rustls::crypto::aws_lc_rs::default_provider;
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -97,7 +98,7 @@ async fn run(binary: &str, members: usize, time: Duration) -> Result<[Figure; 4]
 impl Clients {
     /// Opens all connections, and writes each key once so that all later events have a previous value.
     async fn connect(cluster: &Cluster, certificates: &Certificates) -> Result<Self, Box<dyn Error>> {
-        let (tls, mut connections) = (certificates.connector()?, Vec::new());
+        let (tls, mut connections) = (certificates.connector(default_provider())?, Vec::new());
         for endpoint in cluster.endpoints() {
             for prefix in 0..PREFIXES {
                 // Stagger the first pings, because a long-running client's connections do not all ping at once.

@@ -1,5 +1,6 @@
 //! Measures every kind of request and command beside etcd, at two sizes a factor of ten apart. The rows are data:
-//! `operations/scenes.yaml` lists them, and explains their notation.
+//! `operations/scenes.yaml` lists them and explains their notation, and `operations/own_scenes.yaml` adds those that
+//! etcd does not have.
 
 mod commands;
 mod connection;
@@ -16,7 +17,7 @@ use serde_json::{Value, json};
 use crate::options::Options;
 use crate::report::Case;
 use crate::servers::{self, Binaries, Cluster, Kind};
-use meter::Meter;
+use meter::{Meter, Usage};
 use scene::{Interface, Row, Scene};
 use session::{Session, Stage};
 
@@ -32,7 +33,7 @@ type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 /// A scene cannot be set up, or a row fails. The other rows are still measured.
 pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     let mut failures = 0;
-    for scene in scene::load().map_err(|error| format!("scenes.yaml: {error}"))? {
+    for scene in scene::load()? {
         let mut rows = scene.rows();
         rows.retain(|(name, ..)| options.wants(name));
         if rows.is_empty() {
@@ -50,7 +51,7 @@ pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Cas
                 let stage = Stage::start(&scene, (kind, &binary), size).await;
                 let stage = stage.map_err(|error| format!("{kind:?}, setup of {}: {error}", scene.name))?;
                 for (name, row, interface) in &rows {
-                    let result = measure_row(&stage, row, *interface).await;
+                    let result = measure_row(&stage, &scene, row, *interface).await;
                     results.push(result.inspect_err(|error| eprintln!("{name}, {kind:?}: {error}")).ok());
                 }
                 eprintln!("{}, {size} {}: {kind:?} took {:.1?}", scene.name, scene.unit, started.elapsed());
@@ -76,8 +77,9 @@ fn sample(scene: &Scene, row: &Row, small: Value, large: Value) -> Value {
 }
 
 /// Returns the CPU time of one repetition of the row, and the peak memory. These are the figures of the commands if the
-/// row runs any, and otherwise those of all members and the proxy.
-async fn measure_row(stage: &Stage, row: &Row, interface: Interface) -> Outcome<Value> {
+/// row runs any, and otherwise those of all members and the proxy. Decklog's own commands are also charged for the
+/// members' CPU time, because several leave most of their work to them.
+async fn measure_row(stage: &Stage, scene: &Scene, row: &Row, interface: Interface) -> Outcome<Value> {
     let previous_pids = stage.pids().await;
     let mut session = Session::open(stage, interface).await?;
     for work in &row.before {
@@ -91,9 +93,11 @@ async fn measure_row(stage: &Stage, row: &Row, interface: Interface) -> Outcome<
     }
     let meter = Meter::start(&pids)?;
     let times = session.run(&row.work).await?;
+    let pids = session.pids().await;
     let usage = match session.take_command_usage() {
+        Some(usage) if scene.only_decklog => Usage { cpu: usage.cpu + meter.stop(&pids).await?, ..usage },
         Some(usage) => usage,
-        None => meter.stop(&session.pids().await).await?,
+        None => Usage { cpu: meter.stop(&pids).await?, peak_mib: meter::peak_mib(&pids)? },
     };
     Ok(json!({"cpu_us": usage.cpu.as_secs_f64() * 1e6 / times as f64, "peak_mib": usage.peak_mib}))
 }

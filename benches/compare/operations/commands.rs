@@ -15,8 +15,9 @@ use crate::usage;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Runs the space-separated `line` in `dir`. For etcd, `ctl` and `utl` are the programs beside `binary`. Any text
-/// after ` <<<` is the standard input. With `until`, the command is killed once it has printed a text that many times.
+/// Runs the space-separated `line` in `dir`. For etcd, `ctl` and `utl` are the programs beside `binary`. The standard
+/// input is any text after ` <<<`, or the file named after ` <`. With `until`, the command is killed once it has printed
+/// a text that many times.
 pub async fn run(
     (kind, binary): (Kind, &str),
     line: &str,
@@ -24,16 +25,17 @@ pub async fn run(
     until: Option<(usize, &str)>,
 ) -> Outcome<Usage> {
     let (line, input) = line.split_once(" <<<").unwrap_or((line, ""));
+    fs::write(dir.join("input"), input)?;
+    let (line, input_file) = line.split_once(" <").unwrap_or((line, "input"));
     let mut words = line.split(' ');
     let mut command = match kind {
         Kind::Etcd => Command::new(format!("{binary}{}", words.next().unwrap_or_default())),
         _ => Command::new(binary),
     };
-    let (input_path, output_path) = (dir.join("input"), dir.join("output"));
-    fs::write(&input_path, input)?;
+    let output_path = dir.join("output");
     let output = File::create(&output_path)?;
     let printed = || fs::read(&output_path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    command.args(words).current_dir(dir).stdin(File::open(input_path)?);
+    command.args(words).current_dir(dir).stdin(File::open(dir.join(input_file))?);
     let mut process = Process(command.stdout(output.try_clone()?).stderr(output).spawn()?);
     let mut peak_mib = 0.0;
     // The process is not reaped yet, so that its CPU time stays readable. Its memory is readable only while it runs.

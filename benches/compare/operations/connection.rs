@@ -14,7 +14,10 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use prost::Message;
 use prost_reflect::MethodDescriptor;
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::aws_lc_rs::{ALL_KX_GROUPS, default_provider};
 use serde_json::Value;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -24,9 +27,12 @@ use tonic::transport::{Channel, Endpoint};
 use super::Outcome;
 use super::scene::Interface;
 use super::template;
+use crate::certificates::Certificates;
 
 /// More than any step sends before it reads a response.
 const QUEUED_REQUESTS: usize = 1 << 16;
+/// The client's connection preface, with an empty SETTINGS frame.
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// Clones share the gRPC connection, but each opens its own for HTTP/1.
 pub struct Connection {
@@ -111,7 +117,7 @@ impl Connection {
                 messages.map(|message| json_events(&message?.into_data())).boxed_local()
             }
             _ => {
-                let is_watch = call.method.name() == "Watch";
+                let is_watch = call.method.full_name() == "etcdserverpb.Watch.Watch";
                 let count = if call.method.is_client_streaming() { usize::MAX } else { 1 };
                 let responses = self.grpc_call(&call.method, ReceiverStream::new(queued).take(count)).await?;
                 responses
@@ -150,6 +156,20 @@ impl Connection {
             status if status.is_success() => Ok(response),
             status => Err(format!("{path}: {status}: {:?}", response.collect().await?.to_bytes()).into()),
         }
+    }
+
+    /// Opens a TLS connection that offers only the named key exchange groups, and closes it once the server has begun
+    /// HTTP/2. The client sends a key share only for the first group.
+    pub async fn handshake(&self, certificates: &Certificates, groups: Vec<String>) -> Outcome {
+        let find =
+            |name: &String| ALL_KX_GROUPS.iter().find(|group| group.name().as_str() == Some(name)).copied();
+        let kx_groups = groups.iter().map(find).collect::<Option<_>>().ok_or("unknown group")?;
+        let connector = certificates.connector(CryptoProvider { kx_groups, ..default_provider() })?;
+        let socket = self.socket().await?;
+        let mut stream = connector.connect(socket.peer_addr()?.ip().into(), socket).await?;
+        stream.write_all(HTTP2_PREFACE).await?;
+        stream.read_u8().await?;
+        Ok(stream.shutdown().await?)
     }
 
     async fn socket(&self) -> Outcome<TcpStream> {

@@ -30,18 +30,18 @@ impl Meter {
         Ok(Self(pids.iter().map(|pid| Ok((*pid, cpu_time(*pid)?))).collect::<Outcome<_>>()?))
     }
 
-    /// Returns the sum over `pids`, including deferred work. A process that has started meanwhile counts in full.
-    pub async fn stop(self, pids: &[u32]) -> Outcome<Usage> {
+    /// Returns the CPU time of `pids`, including deferred work. A process that has started meanwhile counts in full.
+    pub async fn stop(self, pids: &[u32]) -> Outcome<Duration> {
         wait_until_quiet(pids).await?;
-        let mut total = Usage::default();
-        for &pid in pids {
-            let before =
-                self.0.iter().find(|(known, _)| *known == pid).map_or(Duration::ZERO, |(_, cpu)| *cpu);
-            total.cpu += cpu_time(pid)? - before;
-            total.peak_mib += usage::memory_mib(pid)?.1;
-        }
-        Ok(total)
+        let before =
+            |pid| self.0.iter().find(|(known, _)| *known == pid).map_or(Duration::ZERO, |(_, cpu)| *cpu);
+        pids.iter().map(|&pid| Ok(cpu_time(pid)? - before(pid))).sum()
     }
+}
+
+/// Returns the sum of the processes' peak memory since a meter was started on them.
+pub fn peak_mib(pids: &[u32]) -> Outcome<f64> {
+    pids.iter().map(|&pid| Ok(usage::memory_mib(pid)?.1)).sum()
 }
 
 /// Returns the CPU time of a process to the nanosecond, also after its exit if it has not been reaped.

@@ -1,11 +1,11 @@
-//! The structure of `scenes.yaml`, which describes each field.
+//! The structure of `scenes.yaml` and `own_scenes.yaml`. The former describes each field.
 
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::Outcome;
 
-const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/compare/operations/scenes.yaml");
+const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/compare/operations");
 
 /// A cluster with its data, and the rows that are measured on it.
 #[derive(Deserialize)]
@@ -20,7 +20,8 @@ pub struct Scene {
     pub flags: Vec<String>,
     #[serde(default)]
     pub v2: bool,
-    #[serde(default)]
+    /// Whether the scene is from `own_scenes.yaml`.
+    #[serde(skip)]
     pub only_decklog: bool,
     #[serde(default)]
     pub setup: Vec<Work>,
@@ -38,7 +39,7 @@ pub struct Row {
     pub before: Vec<Work>,
     #[serde(flatten)]
     pub work: Work,
-    /// serde cannot deny unknown fields beside a flattened one, so `load` checks that there are none.
+    /// serde cannot deny unknown fields beside a flattened one, so `read` checks that there are none.
     #[serde(flatten)]
     unknown: serde_json::Map<String, Value>,
 }
@@ -70,8 +71,18 @@ fn one() -> usize {
     1
 }
 
-pub fn load() -> Outcome<Vec<Scene>> {
-    let scenes: Vec<Scene> = serde_saphyr::from_str(&std::fs::read_to_string(PATH)?)?;
+pub fn load() -> Result<Vec<Scene>, String> {
+    let mut all = Vec::new();
+    for (file, only_decklog) in [("scenes.yaml", false), ("own_scenes.yaml", true)] {
+        let scenes = read(file).map_err(|error| format!("{file}: {error}"))?;
+        all.extend(scenes.into_iter().map(|scene| Scene { only_decklog, ..scene }));
+    }
+    Ok(all)
+}
+
+fn read(file: &str) -> Outcome<Vec<Scene>> {
+    let scenes: Vec<Scene> =
+        serde_saphyr::from_str(&std::fs::read_to_string(format!("{DIRECTORY}/{file}"))?)?;
     match scenes.iter().flat_map(|scene| &scene.rows).find(|row| !row.unknown.is_empty()) {
         Some(row) => Err(format!("{} has unknown fields: {:?}", row.name, row.unknown).into()),
         None => Ok(scenes),

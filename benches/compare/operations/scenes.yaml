@@ -1,8 +1,8 @@
-# The rows of `compare --operations`. A scene is a fresh cluster, which runs once at `size` and once at ten times that.
+# The rows of `compare --operations` that run beside etcd; own_scenes.yaml has those that only Decklog has.
+# A scene is a fresh cluster, which runs once at `size` and once at ten times that.
 #
 #   members, flags   1 and none by default; in a flag, `$dir` is the working directory of commands, and `$key` a private key
 #   v2               enables the v2 API, and compares with etcd 3.5
-#   only_decklog     etcd has no such operations
 #   setup            a list of work that creates the data
 #
 # Work is `do`, a list of steps, which `clients` concurrent clients repeat `times` times in total. A row is work with:
@@ -12,18 +12,20 @@
 #   before   a list of work that is not measured. A row must not depend on others, because `--only` may skip them
 #
 # Steps:
-#   RPC: REQUEST              a call, in protobuf's JSON mapping, but with `bytes` as text
+#   RPC: REQUEST              a call, in protobuf's JSON mapping, but with `bytes` as text, or as `base64:DATA`
 #   refused RPC: [TEXT, REQUEST]     a call that must fail with TEXT in its error
 #   open RPC: [REQUEST, ...]  opens a stream, for `send: REQUEST`, `responses: COUNT` and `events: COUNT`
 #   GET: PATH                 also PUT, POST and DELETE; a form may follow the path
 #   wait: PATH                a GET on a new connection, whose body is read by `answers`
 #   login: USER               with the password `secret`; `basic: USER:PASSWORD` is for v2
-#   run: COMMAND              `ctl` and `utl` are etcdctl and etcdutl; ` <<<TEXT` is the standard input
+#   run: COMMAND              `ctl` and `utl` are etcdctl and etcdutl; ` <<<TEXT` or ` <FILE` is the standard input
 #   follow: [COUNT, TEXT, COMMAND]   runs an endless command until it has printed TEXT that many times
 #   connect                   replaces the connection
+#   handshake: [GROUP, ...]   opens and closes a TLS connection that offers only these key exchange groups
 #   join                      adds a learner with MemberAdd, and starts it
 #   stop, start, evict        the member; `evict` removes its files from the page cache
 #   directory: DIR            creates it in the working directory; `remove: DIR` deletes it
+#   write: [FILE, TEXT]       creates it in the working directory
 #   pause: TIME
 #   etcd STEP, decklog STEP   for that server only
 #
@@ -34,6 +36,7 @@
 #   $text(256)      random text of that many bytes, or of `n`
 #   $/header/...    a field of the previous response
 #   $url, $data, $follower, $port   the endpoint, the data directory, a follower's ID, an unused port
+#   $now            the time at which the row began
 #   [each 100, X]   a list with X that many times; the variables count its items
 
 - name: keys
@@ -49,6 +52,7 @@
     - {name: serializable get of one key, via: [grpc-proxy], times: 2000, clients: 16, do: [Range: {key: k/0000000, serializable: true}]}
     - {name: get at an old revision, times: 2000, clients: 16, do: [Range: {key: k/$k, revision: $n/200}]}
     - {name: get on a new connection, via: [grpc, tls, json], times: 200, do: [connect, Range: {key: k/$k}]}
+    - {name: handshake without ML-KEM, via: [tls], times: 200, do: [handshake: [X25519, secp256r1, secp384r1]]}
     - {name: list, via: [grpc, tls, json, grpc-proxy, gateway], linear: true, times: 2, do: [Range: &all {key: k/, range_end: k0}]}
     - {name: list as a stream, linear: true, times: 2, do: [RangeStream: *all]}
     - {name: list at an old revision, linear: true, times: 2, do: [Range: {<<: *all, revision: $n/200}]}
@@ -71,6 +75,7 @@
     - {name: Snapshot, via: [grpc, tls], linear: true, times: 2, do: [Snapshot]}
     - {name: Status, via: [grpc, json], times: 1000, do: [Status]}
     - {name: MemberList, via: [grpc, json], times: 1000, do: [MemberList: {linearizable: true}]}
+    - {name: serializable MemberList, times: 1000, do: [MemberList]}
     - {name: alarm list, times: 200, do: [Alarm]}
     - name: alarm activation and deactivation
       times: 100
@@ -80,7 +85,10 @@
         - Alarm: {action: DEACTIVATE, alarm: NOSPACE, memberID: $/alarms/0/memberID}
     - {name: Downgrade validation, times: 200, do: [refused Downgrade: [invalid downgrade target version, version: '3.0']]}
     - {name: gRPC health check, times: 1000, do: [grpc.health.v1.Health.Check]}
+    - {name: gRPC health list, times: 1000, do: [grpc.health.v1.Health.List]}
+    - {name: gRPC health watch, times: 1000, do: [open grpc.health.v1.Health.Watch: [{}], responses: 1]}
     - {name: /health, times: 500, do: [GET: /health]}
+    - {name: /livez, times: 500, do: [GET: /livez]}
     - {name: /readyz, times: 500, do: [GET: /readyz]}
     - {name: /version, times: 1000, do: [GET: /version]}
     - {name: /metrics, times: 30, do: [GET: /metrics]}
@@ -152,6 +160,15 @@
   setup: *keys
   rows:
     - {name: 'add, start, catch-up and promotion', linear: true, do: [join, MemberPromote: {ID: $/member/ID}]}
+
+# While a downgrade is enabled, etcd lowers its cluster version at its next check, and then refuses to enable it again.
+# This scene is short, so that it ends before the first check.
+- name: downgrade
+  size: 500
+  unit: keys
+  setup: *keys
+  rows:
+    - {name: enable and cancel, times: 50, do: [Downgrade: {action: ENABLE, version: '3.6'}, Downgrade: {action: CANCEL}]}
 
 - name: large values
   size: 100000
@@ -298,6 +315,8 @@
       times: 10
       do: [RoleAdd: {name: new}, RoleGrantPermission: {name: new, perm: {key: a}}, RoleRevokePermission: {role: new, key: a}, RoleDelete: {role: new}]
     - {name: password change, before: *root, times: 2, do: [UserChangePassword: {name: app, password: secret}]}
+    - {name: password change with a hash, before: *root, times: 50, do: [UserChangePassword: {name: app, hashedPassword: JDJhJDEwJGFiY2RlZmdoaWprbG1ub3BxcnN0dXVxZmxQRHpCNmdjTWhLYTFyWnFLaXVuMllHTDVzYTJ1}]}
+    - {name: user creation with a password, before: *root, times: 2, do: [UserAdd: {name: new$i, password: secret}]}
     - {name: 'login, AuthDisable and AuthEnable', do: [login: root, AuthDisable, connect, AuthEnable]}
 
 - name: JWT
@@ -357,10 +376,17 @@
     - {name: update, times: 1000, clients: 16, do: [PUT: /v2/keys/top/dir/$k value=$text(256)&prevExist=true]}
     - {name: create and delete, times: 500, clients: 16, do: [PUT: /v2/keys/new/$j value=v&prevExist=false, DELETE: /v2/keys/new/$j]}
     - {name: compare and swap, before: [{times: 500, clients: 16, do: [PUT: /v2/keys/swap/$j value=old]}], times: 500, clients: 16, do: [PUT: /v2/keys/swap/$j value=new&prevValue=old]}
+    - {name: compare and delete, before: [{times: 500, clients: 16, do: [PUT: /v2/keys/old/$j value=old]}], times: 500, clients: 16, do: [DELETE: '/v2/keys/old/$j?prevValue=old']}
+    - {name: directory creation and deletion, times: 500, clients: 16, do: [PUT: /v2/keys/dirs/$j dir=true, DELETE: '/v2/keys/dirs/$j?dir=true']}
+    - {name: set with noValueOnSuccess, times: 1000, clients: 16, do: [PUT: /v2/keys/top/dir/$k value=$text(256)&noValueOnSuccess=true]}
     - {name: in-order POST, times: 1000, clients: 16, do: [POST: /v2/keys/queue value=$text(256)]}
     - {name: set with a TTL, before: &ttl [{times: 500, clients: 16, do: [PUT: /v2/keys/ttl/$j value=v&ttl=600]}], times: 500, clients: 16, do: [PUT: /v2/keys/ttl/$j value=w&ttl=600]}
     - {name: refresh, before: *ttl, times: 500, clients: 16, do: [PUT: /v2/keys/ttl/$j refresh=true&ttl=600&prevExist=true]}
     - {name: wait and set, times: 200, do: [wait: '/v2/keys/top/dir/$k?wait=true', PUT: /v2/keys/top/dir/$k value=$text(256), answers]}
+    - {name: recursive wait and set, times: 200, do: [wait: '/v2/keys/top?wait=true&recursive=true', PUT: /v2/keys/top/dir/$k value=$text(256), answers]}
+    - {name: members, times: 1000, do: [GET: /v2/members]}
+    - {name: machines, times: 1000, do: [GET: /v2/machines]}
+    - {name: statistics, times: 1000, do: [GET: /v2/stats/self]}
     - {name: deletion of a directory, linear: true, before: [{times: $n, clients: 16, do: [PUT: /v2/keys/doomed/$j value=v]}], do: [DELETE: '/v2/keys/doomed?recursive=true']}
 
 - name: v2 history
@@ -411,48 +437,3 @@
     - {name: etcdutl snapshot status, linear: true, before: [do: *save], do: [run: utl snapshot status snapshot]}
     - {name: etcdutl snapshot restore, linear: true, before: [do: *save], do: [run: utl snapshot restore snapshot --data-dir=restored, remove: restored]}
     - {name: etcdutl defrag after a compaction, linear: true, before: [*overwrite, *fragment, do: [decklog pause: 5s, stop]], do: [run: utl defrag --data-dir=$data]}
-
-- name: own commands
-  size: 10000
-  unit: keys
-  only_decklog: true
-  flags: [--backup-to=$dir/backup]
-  setup:
-    - &things {times: $n/100, clients: 4, do: [Txn: {success: [each 100, request_put: {key: /registry/example.com/things/a/$j, value: '{"apiVersion":"example.com/v1","kind":"Thing","metadata":{"name":"$j","namespace":"a"},"spec":{"text":"$text(200)"}}'}]}]}
-    - {do: [pause: 3s]}
-  rows:
-    - {name: du, linear: true, times: 3, do: [run: du --endpoints=$url]}
-    - {name: health, times: 5, do: [run: health --endpoints=$url]}
-    - {name: top, times: 5, do: [run: top --endpoints=$url]}
-    - {name: etcdctl get --prefix -w yaml, linear: true, do: [run: 'ctl --endpoints=$url get /registry/ --prefix -w yaml']}
-    - {name: backup list, linear: true, do: [run: backup list ./backup]}
-    - {name: backup verify, linear: true, do: [run: backup verify ./backup]}
-    - {name: backup changes, linear: true, do: [run: backup changes ./backup]}
-    - {name: backup changes --summary, linear: true, do: [run: backup changes ./backup --summary]}
-    - {name: backup changes --diff, linear: true, do: [run: backup changes ./backup --diff]}
-    - name: backup follow until its first restore point
-      linear: true
-      before: [do: [directory: followed]]
-      do: [follow: [1, wrote a full backup, backup follow --endpoints=$url --to=./followed]]
-    - {name: restore, linear: true, do: [run: restore --from=./backup --data-dir=restored, remove: restored]}
-    - {name: restore --to-snapshot, linear: true, do: [run: restore --from=./backup --to-snapshot=restored.db]}
-    - {name: restore --to-manifests, linear: true, do: [run: restore --from=./backup --prefix=/registry/example.com/ --to-manifests=restored.yaml]}
-    - {name: open, linear: true, before: [do: *save], do: [run: open snapshot -- true]}
-    - {name: inspect, linear: true, before: [do: [stop]], do: [run: inspect $data]}
-    - {name: rescue, linear: true, before: [do: [stop]], do: [run: rescue $data rescued.db]}
-    - {name: export and import, linear: true, before: [do: [stop]], do: [run: export $data, run: import $data]}
-
-- name: own commands on three members
-  size: 2000
-  unit: keys
-  members: 3
-  only_decklog: true
-  setup: [*things]
-  rows:
-    - {name: doctor, times: 3, do: [run: doctor --endpoints=$url --interval=100ms]}
-    - {name: move status, times: 5, do: [run: move status --endpoints=$url]}
-    - {name: resize to the current size, times: 5, do: [run: resize 3 --endpoints=$url]}
-    - name: restore --into
-      linear: true
-      before: [do: *save, do: [DeleteRange: {key: /registry/, range_end: /registry0}]]
-      do: [run: restore --from=snapshot --prefix=/registry/example.com/ --into=$url]

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
@@ -41,7 +41,7 @@ pub struct Stage {
     tls: Tls,
     /// The working directory of commands.
     dir: TempDir,
-    _certificates: Certificates,
+    certificates: Certificates,
 }
 
 /// One client of a stage.
@@ -72,8 +72,7 @@ impl Stage {
         let [cacert, cert, key] =
             ["ca.crt", "tls.crt", "tls.key"].map(|name| Some(PathBuf::from(certificates.file(name))));
         let tls = TlsArguments { cacert, cert, key, insecure_skip_tls_verify: false }.load()?;
-        let stage =
-            Self { kind, binary: binary.to_owned(), size, cluster, tls, dir, _certificates: certificates };
+        let stage = Self { kind, binary: binary.to_owned(), size, cluster, tls, dir, certificates };
         if scene.uses_tls() {
             // The first handshake of a process also seeds its random number generator, which no row should pay for.
             Session::open(&stage, Interface::Tls).await?.request("Status", json!({})).await?;
@@ -120,6 +119,7 @@ impl Stage {
         };
         let data = cluster.first()?.settings.data_dir().display().to_string();
         let mut named = vec![("url", url.clone()), ("data", data), ("port", free_port().to_string())];
+        named.push(("now", humantime::format_rfc3339_micros(SystemTime::now()).to_string()));
         if urls.len() > 1 {
             let status = template::method("Status")?;
             let response = Connection::new(Interface::Grpc, follower, self.tls.clone())?
@@ -255,12 +255,19 @@ impl<'a> Session<'a> {
                 (self.connection, self.named) =
                     self.stage.connect(self.interface, self.proxy.as_ref()).await?
             }
+            "handshake" => {
+                self.connection.handshake(&self.stage.certificates, serde_json::from_value(argument)?).await?
+            }
             "run" => self.command(text, None).await?,
             "follow" => {
                 let (count, text, line): (usize, String, String) = serde_json::from_value(argument)?;
                 self.command(&line, Some((count, &text))).await?;
             }
             "directory" => std::fs::create_dir(self.stage.dir.path().join(text))?,
+            "write" => {
+                let (file, content): (String, String) = serde_json::from_value(argument)?;
+                std::fs::write(self.stage.dir.path().join(file), content)?;
+            }
             "remove" => std::fs::remove_dir_all(self.stage.dir.path().join(text))?,
             "pause" => tokio::time::sleep(humantime::parse_duration(text)?).await,
             "stop" => self.stage.cluster.lock().await.members[0].terminate().await?,

@@ -116,8 +116,11 @@ pub fn method(name: &str) -> Outcome<MethodDescriptor> {
 }
 
 /// Converts a request whose `bytes` fields are plain text to protobuf's JSON mapping, which has them in base64.
+/// A text that begins with `base64:` is already encoded.
 pub fn to_json(descriptor: &MessageDescriptor, request: &mut Value) -> Outcome {
-    convert_bytes(descriptor, request, &|text| Ok(BASE64_STANDARD.encode(text)))
+    convert_bytes(descriptor, request, &|text| {
+        Ok(text.strip_prefix("base64:").map_or_else(|| BASE64_STANDARD.encode(text), str::to_owned))
+    })
 }
 
 /// Converts the `bytes` fields of a response to plain text, so that the next request can quote them.
