@@ -86,10 +86,10 @@
       linear: true
       before: [*save, do: [DeleteRange: {key: /registry/, range_end: /registry0}]]
       do: [run: restore --from=snapshot --prefix=/registry/example.com/ --into=$url]
-    - name: restore --into --bypass-api-server
+    - name: restore --into --only
       linear: true
       before: [*save, do: [DeleteRange: {key: /registry/example.com/things/a/0000000}]]
-      do: [run: restore --from=snapshot --only=/registry/example.com/things/a/0000000 --bypass-api-server --into=$url]
+      do: [run: restore --from=snapshot --only=/registry/example.com/things/a/0000000 --into=$url]
     - {name: resize to the current size, times: 5, do: [run: resize 3 --endpoints=$url]}
     # This row is last, because the removed member exits. A member can be added only once the others have been connected for 5 s.
     - name: resize from four members to three
@@ -114,6 +114,7 @@
   flags: [--enable-ui, '--prefix-quota=/registry/*/=1GiB']
   setup: [*things]
   rows:
+    # One request examines at most 100,000 keys, so this row would stop growing in a larger scene.
     - {name: Search, linear: true, times: 10, do: [decklogconsole.Names.Search: {part: $k}]}
     - {name: Space, linear: true, times: 10, do: [decklogusage.Usage.Space: {overview: true}]}
     - {name: Space with a child for each key, linear: true, times: 10, do: [decklogusage.Usage.Space: {prefix: /registry/example.com/things/a/}]}

@@ -53,7 +53,7 @@ fn summary(rows: &[&Case]) -> String {
     let above = |limit| ratios.iter().filter(|ratio| **ratio > limit).count();
     format!(
         "Of {} rows measured beside etcd, {} use more CPU than etcd at either size, and {} more than half as much. The median \
-         is {}. In {} rows, the cost grows faster than the job; their growth is bold.",
+         is {}. Rows whose cost grows faster than the job, shown in bold: {}.",
         ratios.len(),
         above(1.0),
         above(0.5),
