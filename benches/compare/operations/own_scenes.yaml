@@ -7,7 +7,8 @@
   setup:
     - &things {times: $n/100, clients: 4, do: [Txn: {success: [each 100, request_put: &thing {key: /registry/example.com/things/a/$j, value: '{"apiVersion":"example.com/v1","kind":"Thing","metadata":{"name":"$j","namespace":"a"},"spec":{"size":1,"text":"$text(200)"}}'}]}]}
     - {do: [Put: {key: /registry/namespaces/a, value: '{"apiVersion":"v1","kind":"Namespace","metadata":{"name":"a"}}'}]}
-    # An empty target makes the member write a full backup of these objects. Half of them then change in the log.
+    # The first full backup is empty, so the target is cleared to get one with these objects. Without the file
+    # `decklog-backup`, the member would treat the target as unmounted. Half of the objects then change in the log.
     - &empty {do: [stop, remove: backup, directory: backup, write: [backup/decklog-backup, '']]}
     - &backed_up {do: [start, connect, pause: 3s]}
     - &changes {times: $n/200, clients: 4, do: [Txn: {success: [each 100, request_put: {<<: *thing, value: '{"apiVersion":"example.com/v1","kind":"Thing","metadata":{"name":"$j","namespace":"a"},"spec":{"size":2,"text":"$text(200)"}}'}]}]}

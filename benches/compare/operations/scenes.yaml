@@ -36,7 +36,7 @@
 #   $text(256)      random text of that many bytes, or of `n`
 #   $/header/...    a field of the previous response
 #   $url, $data, $follower, $port   the endpoint, the data directory, a follower's ID, an unused port
-#   $now            the time at which the row began
+#   $now            the time at which the row began, or of its last `connect`
 #   [each 100, X]   a list with X that many times; the variables count its items
 
 - name: keys
